@@ -51,7 +51,7 @@ from dwcp_replica.core.epochs.keeper import Keeper
 from dwcp_replica.core.epochs.keys import Keys
 from dwcp_replica.core.epochs.messages import epoch_of
 from dwcp_replica.core.epochs.mute import Muteness
-from dwcp_replica.core.epochs.wishing import Wish
+from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.outline import Outline, outline
 from dwcp_replica.core.pbft import driver as pbft
 from dwcp_replica.core.raft import driver as raft
@@ -125,7 +125,7 @@ class Replica:
 
     # --- interface for the shell ---------------------------------------------------------------
 
-    def step(self, event: Input | Wish) -> Ready:
+    def step(self, event: Input | Preference) -> Ready:
         """Process one event.
 
         Returns what the shell must do now, in the order of `Ready`'s fields.
@@ -254,7 +254,7 @@ class Replica:
 
     # --- events --------------------------------------------------------------------------------
 
-    def _dispatch(self, event: Input | Wish) -> None:
+    def _dispatch(self, event: Input | Preference) -> None:
         core = self._core
         match event:
             case Tick(now_ms, wall_ms):
@@ -272,8 +272,8 @@ class Replica:
                 self._applied(index, state, saved)
             case Saved() | TransferBegun() | Restored():
                 self._about_state(event)
-            case Wish():
-                self._keeper.wishes.wish(core, event)
+            case Preference():
+                self._keeper.protocol_choice.on_preference(core, event)
             case HandOver(to) if not self._is_idle:
                 self._driver.hand_over(core, to)
             case Alarm() | Order() | ReadIndex() | Learners():

@@ -8,7 +8,7 @@ from typing import Final
 
 from dwcp_replica.core.budget import Budget
 from dwcp_replica.core.effects import Input
-from dwcp_replica.core.epochs.wishing import Wish
+from dwcp_replica.core.epochs.protocol_choice import Preference
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -29,7 +29,7 @@ class Inbox:
     def __init__(self) -> None:
         self.filled = asyncio.Event()
         self.budget = Budget(1)
-        self._queues: dict[int, deque[tuple[Input | Wish, int]]] = {}
+        self._queues: dict[int, deque[tuple[Input | Preference, int]]] = {}
         self._held: Counter[int] = Counter()
         self._taken = asyncio.Event()
 
@@ -51,15 +51,15 @@ class Inbox:
         self._held[member] -= 1
         self.budget.charge(member, -size_bytes)
 
-    def put(self, event: Input | Wish, held: tuple[int, int] = (OURS, 0)) -> None:
+    def put(self, event: Input | Preference, held: tuple[int, int] = (OURS, 0)) -> None:
         """Add an event; `held` is the member and the bytes it was counted with."""
         member, size_bytes = held
         self._queues.setdefault(member, deque()).append((event, size_bytes))
         self.filled.set()
 
-    def take(self, count_max: int) -> list[Input | Wish]:
+    def take(self, count_max: int) -> list[Input | Preference]:
         """Take the oldest events: up to `count_max` of our own, and a few of each member."""
-        events: list[Input | Wish] = []
+        events: list[Input | Preference] = []
         for member in sorted(self._queues):
             queue = self._queues[member]
             for _ in range(min(len(queue), count_max if member == OURS else TURN_MAX)):

@@ -2,9 +2,9 @@
 
     links measured ──> reach ──> signed report ──log──> ModeTable: median, decision (store/modes.py)
                                                              │
-    SwitchRequest <── core/epochs/wishing <── Wish <─────────┘   while another protocol runs
+    SwitchRequest <── protocol_choice <── Preference <───────┘   while another protocol runs
 
-What a member does of this, its features say (node/config.py).
+A member's features switch each of these steps on or off (node/config.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dwcp.wire.records import EpochRecord, ModePolicy
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import HandOver, Submit
-from dwcp_replica.core.epochs.wishing import Wish, first_protocol
+from dwcp_replica.core.epochs.protocol_choice import Preference, first_protocol
 from dwcp_replica.core.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.core.modes.placement import Turns, better_leader
 from dwcp_replica.core.modes.reach import Reach, reach
@@ -80,14 +80,14 @@ class ModeAgent:
         """What must run, by name (core/background.py)."""
         if Feature.MEASURE in self._features:
             return [("links", partial(self.links.run, self.after_round)), ("modes", self.notice)]
-        return [("modes", self.wish_again), ("modes", self.notice)]
+        return [("modes", self.ask_repeatedly), ("modes", self.notice)]
 
-    async def wish_again(self) -> None:
-        """Without measurements: say for ever what is asked for."""
+    async def ask_repeatedly(self) -> None:
+        """Repeat the request for another protocol, if no round of measuring does it."""
         while True:
             every_s = self._policy.measure_ms / 1000
             await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
-            self._wish()
+            self._ask()
 
     @property
     def mode(self) -> Mode:
@@ -111,15 +111,15 @@ class ModeAgent:
         """There are new measurements."""
         if self._store.target is None and self._engine.standing.me is not None:
             self._report()
-            self._wish()
+            self._ask()
             self._place()
 
     async def notice(self) -> None:
-        """Tell of every change of mode as soon as it is there."""
+        """Log and count every change of the mode at once."""
         while True:
             await self._engine.until(self._has_changed)
-            self._tell()
-            self._wish()
+            self._log_change()
+            self._ask()
 
     # --- reporting ------------------------------------------------------------------------------
 
@@ -154,36 +154,36 @@ class ModeAgent:
 
     # --- acting ---------------------------------------------------------------------------------
 
-    def _wish(self) -> None:
+    def _ask(self) -> None:
         """Ask for the protocol of the decided mode, while another runs."""
         standing = self._engine.standing
         if standing.me is None:
             return
-        wish = self._wanted(standing.record)
-        if wish is not None:
-            self._engine.inbox.put(wish)
+        preference = self._wanted(standing.record)
+        if preference is not None:
+            self._engine.inbox.put(preference)
 
-    def _wanted(self, record: EpochRecord) -> Wish | None:
+    def _wanted(self, record: EpochRecord) -> Preference | None:
         if Feature.FIRST_PROTOCOL in self._features:
             return first_protocol(self._genesis, record)
         if Feature.SWITCH not in self._features:
             return None
-        return self._store.modes.wish(record, self._store.applied_index)
+        return self._store.modes.preference(record, self._store.applied_index)
 
-    # --- telling --------------------------------------------------------------------------------
+    # --- logging --------------------------------------------------------------------------------
 
     def _has_changed(self) -> bool:
-        """Called after every step, so it looks no further while nothing else is in force."""
+        """Called after every step, so it returns early if its inputs are the same objects."""
         modes = self._store.modes
         seen = modes, modes.state, self._store.record, self._engine.record
         if len(self._seen) == len(seen) and all(map(operator.is_, seen, self._seen)):
             return False
         changed = self.mode is not self._mode or modes.state.switches != self._switches
-        if not changed:  # whoever waits for a change asks again before going on
+        if not changed:  # after a change, the waiting task checks again
             self._seen = seen
         return changed
 
-    def _tell(self) -> None:
+    def _log_change(self) -> None:
         state = self._store.modes.state
         if state.switches != self._switches and state.last is not None:
             self._switches = state.switches

@@ -57,7 +57,7 @@ from dwcp_replica.core.effects import (
     VoiceFound,
 )
 from dwcp_replica.core.epochs.keys import ErasedKey
-from dwcp_replica.core.epochs.wishing import Wish
+from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.restore import OwnState
 from dwcp_replica.sim import limits
@@ -240,7 +240,7 @@ class Host:
 
     # --- inputs --------------------------------------------------------------------------------
 
-    def feed(self, event: Input | Wish | None) -> None:
+    def feed(self, event: Input | Preference | None) -> None:
         """Step the engine: first with the time, if necessary, and then with the event."""
         if not self.up:
             return

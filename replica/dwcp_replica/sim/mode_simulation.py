@@ -2,7 +2,7 @@
 
 Each member reports the network of its simulated links, with noise. Lying members report false
 values. The code for reports, decisions and switches is the real one (store.reporting, store.modes,
-core.epochs.wishing). Clients send requests meanwhile, and all guarantees are checked.
+core.epochs.protocol_choice). Clients send requests meanwhile, and all guarantees are checked.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ class ModeSimulation(Simulation):
         if envelope is not None:
             self.checker.submitted.add(envelope.digest())
             host.envelope(envelope)
-        wish = book.wish(host.record, host.store.applied_index)
+        wish = book.preference(host.record, host.store.applied_index)
         if wish is not None:
             host.feed(wish)
 

@@ -23,7 +23,7 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord, ModePolicy
-from dwcp_replica.core.epochs.wishing import Wish
+from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.modes.decide import (
     PROTOCOL_OF,
     Decision,
@@ -146,7 +146,7 @@ class ModeTable:
         """Members repeat a report that is older than this, so that it never expires."""
         return REPORTS_LIVE * self._policy.measure_ms // 2
 
-    def wish(self, record: EpochRecord, applied_index: int) -> Wish | None:
+    def preference(self, record: EpochRecord, applied_index: int) -> Preference | None:
         """Return the switch that a member of this epoch should ask for, or None if none is needed.
 
         Also returns None until the member has executed everything from before the epoch.
@@ -156,8 +156,8 @@ class ModeTable:
             return None
         # Until an entry of the epoch is executed, use the decision at its start.
         at_start = self._at_start if self._record.epoch == record.epoch else self.mode
-        wish = Wish(PROTOCOL_OF[self.mode], PROTOCOL_OF[at_start])
-        return None if wish.protocol == record.protocol else wish
+        preference = Preference(PROTOCOL_OF[self.mode], PROTOCOL_OF[at_start])
+        return None if preference.protocol == record.protocol else preference
 
     def save(self) -> None:
         """End an entry. Nothing is stored as long as nobody has reported or chosen anything.

@@ -79,7 +79,7 @@ from dwcp_replica.core.effects import (
     Tick,
 )
 from dwcp_replica.core.epochs.keys import Keys
-from dwcp_replica.core.epochs.wishing import Wish
+from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.sim.crypto import HashSigner, HashVerifier
 
@@ -307,7 +307,7 @@ class Conversation:
     ) -> None:
         """The mode that was decided asks these members for a protocol."""
         for member in members:
-            self._act(member, Wish(protocol, at_start, patient))
+            self._act(member, Preference(protocol, at_start, patient))
 
     def isolate(self, member: int) -> None:
         """Cut a member off from all others."""
@@ -336,7 +336,7 @@ class Conversation:
 
     # --- effects ---------------------------------------------------------------------------------
 
-    def _act(self, me: int, event: Input | Wish) -> None:
+    def _act(self, me: int, event: Input | Preference) -> None:
         ready = self.replicas[me].step(event)
         self._say(me, ready)
         self.records[me] += ready.persist

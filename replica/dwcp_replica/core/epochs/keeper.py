@@ -34,13 +34,13 @@ from dwcp_replica.core.budget import Budget, Early
 from dwcp_replica.core.chain import Point
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import BaseRecord, EntryRecord, Retired, TransferStarted
-from dwcp_replica.core.epochs import epoch_switch, homing, succession
+from dwcp_replica.core.epochs import epoch_switch, succession
 from dwcp_replica.core.epochs.cooldown import Cooldown
 from dwcp_replica.core.epochs.directory import OUTSIDERS, Directory
 from dwcp_replica.core.epochs.mute import Muteness
 from dwcp_replica.core.epochs.past_epochs import PARTED, RECORDS_MAX, PastEpochs
+from dwcp_replica.core.epochs.protocol_choice import ProtocolChoice
 from dwcp_replica.core.epochs.triggers import switch_fault
-from dwcp_replica.core.epochs.wishing import Wishes
 from dwcp_replica.core.state import Core
 from dwcp_replica.core.transfer_progress import Transfer
 
@@ -64,8 +64,8 @@ class Keeper:
         self.past = PastEpochs.of(genesis, verifier)
         self.directory = Directory(genesis)
         self.muteness = muteness
-        self.cooldown = Cooldown()
-        self.wishes = Wishes()
+        self.refresh_cooldown = Cooldown()
+        self.protocol_choice = ProtocolChoice(genesis)
         self.applied = genesis.start_index
         self.emitted = genesis.start_index
         self.beat_ms = 0
@@ -87,11 +87,8 @@ class Keeper:
         """Start a new epoch."""
         before = self.past.chain.record(core.record.epoch - 1)
         assert before is not None, "records come in order"
-        self.cooldown = homing.followed(
-            self.cooldown, self.past.chain.genesis, before, core.record, core.now_ms
-        )
         self.directory.enter(core.record)
-        self.wishes.entered(core)
+        self.protocol_choice.enter(core, before)
         self.ready.clear()
         self.my_ready = None
         self.retired = False
@@ -342,22 +339,10 @@ class Keeper:
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.sealed:
             return
-        if not core.waiting and self.cooldown.allows(core.now_ms):
+        if not core.waiting and self.refresh_cooldown.allows(core.now_ms):
             sometimes("a member joined a mute member's wish for another epoch")
-            self.cooldown = self.cooldown.failed(core.now_ms)
+            self.refresh_cooldown = self.refresh_cooldown.failed(core.now_ms)
             epoch_switch.request(core, core.record.protocol)
-
-    def _go_home(self, core: Core) -> None:
-        """Ask for the protocol that should normally run, once the cool-down is over."""
-        wanted = homing.home(self.past.chain.genesis, core.record)
-        if wanted is None or wanted == core.record.protocol:
-            return
-        if core.waiting or core.mute is not None or core.halted is not None:
-            return
-        mine = core.ending.requests.get(core.me)
-        asked = mine is not None and mine.protocol == wanted
-        if not asked and self.cooldown.allows(core.now_ms):
-            epoch_switch.request(core, wanted)
 
     # --- SWITCH --------------------------------------------------------------------------------
 
@@ -406,7 +391,7 @@ class Keeper:
         Clocks are not enough to make it unique: after a power cut, both may start at the same time
         again.
         """
-        self.cooldown = homing.resumed(self.past.chain.records, core.now_ms)
+        self.protocol_choice.resume(self.past.chain.records, core.now_ms)
         if self.muteness.reason is not None:
             drawn = core.raft.draw(2**128).to_bytes(16, "big")
             clock = core.now_ms.to_bytes(8, "big") + core.wall_ms.to_bytes(8, "big")
@@ -423,7 +408,7 @@ class Keeper:
             self._spread_ready(core, self.my_ready)
         if core.sealed:
             return
-        self._go_home(core)
+        self.protocol_choice.on_tick(core)
         for order in core.ending.orders:
             core.broadcast(order)
         mine = core.ending.requests.get(core.me)

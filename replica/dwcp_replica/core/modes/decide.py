@@ -127,7 +127,6 @@ class Decision:
 
     - `forced`: the mode that a person chose, until it is released
     - `asked`: another mode that has fitted the network without interruption since `asked_since_ms`
-    - `cooldown_ms`: the minimum time since the last switch, if longer than that of the rules
     - `pinned`: the cluster always keeps its first mode
     """
 
@@ -137,7 +136,6 @@ class Decision:
     asked: Mode | None = None
     asked_since_ms: int = 0
     switched_ms: int | None = None
-    cooldown_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,10 +172,9 @@ def consider(
         return replace(decision, asked=None), None
     if wanted is not decision.asked:
         decision = replace(decision, asked=wanted, asked_since_ms=now_ms)
-    cooldown_ms = max(rules.cooldown_ms, decision.cooldown_ms)
     first = decision.switched_ms is None
     dwell_ms = min(rules.dwell_ms, FIRST_DWELL_MS) if first else rules.dwell_ms
-    cool = first or now_ms - (decision.switched_ms or 0) >= cooldown_ms
+    cool = first or now_ms - (decision.switched_ms or 0) >= rules.cooldown_ms
     if cool and now_ms - decision.asked_since_ms >= dwell_ms:
         return decision, Switch(wanted, "network", network)
     return decision, None

@@ -123,15 +123,6 @@ def test_a_forced_mode_is_honoured_at_once_and_until_it_is_released() -> None:
     assert switch == Switch(Mode.DATACENTER, "network", network(1))
 
 
-def test_a_back_off_after_a_fail_over_binds_automatic_switches() -> None:
-    decision = Decision(Mode.INTERNET, switched_ms=0, cooldown_ms=120_000)
-    decision, _ = consider(decision, network(1), 10_000, RULES)
-    decision, switch = consider(decision, network(1), 119_999, RULES)
-    assert switch is None
-    _, switch = consider(decision, network(1), 120_000, RULES)
-    assert switch is not None
-
-
 def test_a_pinned_cluster_never_switches() -> None:
     decision = force(Decision(Mode.INTERNET, pinned=True), Mode.DATACENTER)
     for now_ms in range(0, 100_000, 10_000):

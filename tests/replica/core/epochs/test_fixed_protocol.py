@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from dwcp.wire.records import EpochRecord, ModePolicy, Protocol
-from dwcp_replica.core.epochs import epoch_switch, homing
+from dwcp_replica.core.epochs import epoch_switch
 from dwcp_replica.core.epochs.cooldown import FIRST_MS, NORMAL_MS, Cooldown
+from dwcp_replica.core.epochs.protocol_choice import ProtocolChoice, fixed_protocol
 from replica.core.conversation import Conversation
 
 SAME = [0, 1, 2, 3]
@@ -105,10 +106,10 @@ def test_where_members_measure_the_network_nothing_else_brings_them_home() -> No
     measured = msgspec.structs.replace(
         record, parameters=msgspec.structs.replace(record.parameters, modes=ModePolicy(detect=True))
     )
-    assert homing.home(record, record) == "raft"
-    assert homing.home(measured, measured) is None
+    assert fixed_protocol(record, record) == "raft"
+    assert fixed_protocol(measured, measured) is None
     held = msgspec.structs.replace(measured, forced="pbft")
-    assert homing.home(measured, held) == "pbft"
+    assert fixed_protocol(measured, held) == "pbft"
 
 
 def test_a_restart_counts_the_fail_overs_of_the_chain() -> None:
@@ -116,6 +117,9 @@ def test_a_restart_counts_the_fail_overs_of_the_chain() -> None:
     chain = [genesis]
     for protocol in ("pbft", "raft", "pbft"):
         chain.append(msgspec.structs.replace(chain[-1], protocol=protocol))
-    assert homing.resumed(chain[:1], 1000) == Cooldown()
-    assert homing.resumed(chain, 1000) == Cooldown(1000, 2)
-    assert not homing.resumed(chain, 1000).allows(1000 + FIRST_MS)
+    choice = ProtocolChoice(genesis)
+    choice.resume(chain[:1], 1000)
+    assert choice.cooldown == Cooldown()
+    choice.resume(chain, 1000)
+    assert choice.cooldown == Cooldown(1000, 2)
+    assert not choice.cooldown.allows(1000 + FIRST_MS)

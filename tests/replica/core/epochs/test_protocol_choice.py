@@ -9,12 +9,12 @@ from dwcp.wire.records import ModePolicy
 from dwcp.wire.switch import SwitchRequest
 from dwcp_replica.core.effects import Tick
 from dwcp_replica.core.epochs.cooldown import FIRST_MS, NORMAL_MS
-from dwcp_replica.core.epochs.wishing import Wish, first_protocol
+from dwcp_replica.core.epochs.protocol_choice import Preference, first_protocol
 from dwcp_replica.core.replica import Replica
 from replica.core.conversation import Conversation
 
 
-def asked(replica: Replica, wish: Wish) -> list[PeerMessage]:
+def asked(replica: Replica, wish: Preference) -> list[PeerMessage]:
     return [
         out.message for out in replica.step(wish).send if isinstance(out.message, SwitchRequest)
     ]
@@ -28,13 +28,13 @@ def a_member() -> Replica:
 
 def test_a_wish_for_another_protocol_is_signed_and_repeated_as_it_is() -> None:
     replica = a_member()
-    first = asked(replica, Wish("raft", "pbft"))
+    first = asked(replica, Preference("raft", "pbft"))
     assert [m.protocol for m in first if isinstance(m, SwitchRequest)] == ["raft"]
-    assert asked(replica, Wish("raft", "pbft")) == first
+    assert asked(replica, Preference("raft", "pbft")) == first
 
 
 def test_a_wish_for_what_runs_asks_for_nothing() -> None:
-    assert asked(a_member(), Wish("pbft", "pbft")) == []
+    assert asked(a_member(), Preference("pbft", "pbft")) == []
 
 
 def runs(talk: Conversation) -> set[str]:
@@ -83,7 +83,7 @@ def test_who_is_pinned_to_the_first_protocol_goes_back_and_no_sooner_than_its_co
     talk = in_raft_by_wish()
     record = talk.replicas[0].standing().record
     wish = first_protocol(talk.genesis, record)
-    assert wish == Wish("pbft", "pbft", patient=True)
+    assert wish == Preference("pbft", "pbft", patient=True)
     for member in (0, 1):
         assert asked(talk.replicas[member], wish) == [], "the cluster has just switched"
     talk.wait(NORMAL_MS)
