@@ -20,6 +20,7 @@ from dwcp.ask import as_answered
 from dwcp.directory import EPOCHS_FILE, Trust, pinned, stored_records, trust_in
 from dwcp.epochs import STOLEN_KEYS, Anchor, RecordChain, sign_anchor
 from dwcp.errors import BadCluster
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
@@ -107,7 +108,7 @@ def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 def anchor(data_dir: Path) -> None:
     """Print the present record's hash, signed: whoever was away starts from it."""
     genesis, signer = genesis_of(data_dir), admin_key(data_dir)
-    chain = asyncio.run(_newest(genesis, data_dir))
+    chain = asyncio.run(newest_chain(genesis, data_dir))
     click.echo(msgspec.json.encode(sign_anchor(genesis, chain.current, signer)).decode())
 
 
@@ -119,7 +120,7 @@ def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
     """Check every epoch record against the one before; no replica is trusted."""
     signed = signed_genesis(data_dir)
     genesis = signed.record
-    chain = asyncio.run(_newest(genesis, data_dir))
+    chain = asyncio.run(newest_chain(genesis, data_dir))
     if file is not None:
         try:
             shown = msgspec.json.decode(file.read_bytes(), type=Anchor)
@@ -203,7 +204,8 @@ async def order_epoch(
     return None
 
 
-async def _newest(genesis: EpochRecord, data_dir: Path) -> RecordChain:
+async def newest_chain(genesis: EpochRecord, data_dir: Path) -> RecordChain:
+    """The verified epoch records, up to the newest one that the members show."""
     async with aiohttp.ClientSession() as http:
         return await follow(http, genesis, known_of(data_dir), _trust(data_dir))
 
@@ -292,7 +294,7 @@ async def _call(
             asyncio.timeout(ASK_S_MAX),
             http.request(method, url, data=body, ssl=trust(member)) as response,
         ):
-            return await response.content.read(ANSWER_BYTES_MAX) if response.ok else None
+            return await read_body(response, ANSWER_BYTES_MAX) if response.ok else None
     except (aiohttp.ClientError, TimeoutError):
         return None
 

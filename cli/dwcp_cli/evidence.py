@@ -178,13 +178,16 @@ async def _collect(chain: RecordChain) -> list[object]:
     import aiohttp
 
     from dwcp.fetch_records import records_of
+    from dwcp.fetch_status import ANSWER_BYTES_MAX
+    from dwcp.http_body import read_body
 
     async def ask(session: aiohttp.ClientSession, member: Member) -> list[object]:
         try:
             url = f"{member.client}/dwcp/v1/evidence"
             # unverified TLS: a proof is believed by the signatures in it
             async with session.get(url, ssl=False) as response:
-                return [proof["proof"] for proof in await response.json()]
+                body = await read_body(response, ANSWER_BYTES_MAX)
+                return [proof["proof"] for proof in json.loads(body)]
         except (
             aiohttp.ClientError,
             TimeoutError,

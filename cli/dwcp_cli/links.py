@@ -1,16 +1,14 @@
-"""`dwcp links`: how far members are apart, and what that means, measured beside predicted.
+"""`dwcp links`: the round trips between members, and the commit times that follow from them.
 
-Every row of the matrix is one member's word about its own links, signed with its key. The mode is
-decided by the median of reports in the log, never by this.
+Each row of the matrix is what one member reports about its own links, signed with its key. The mode
+does not depend on this output, only on the median of the reports in the log.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
-import secrets
-from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -18,19 +16,14 @@ import aiohttp
 import click
 import msgspec
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import decoder_of, json_decoder_of
-from dwcp.wire.records import EpochRecord, Member, Protocol, SignedGenesis, scope_of
+from dwcp.ask import as_answered
+from dwcp.fetch_status import NoReportError, ask
+from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
+from dwcp_cli.admin import genesis_of, newest_chain
 
-EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
 ASK_S_MAX: Final = 5.0
-ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
-
-
-_decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
-_decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 @click.command()
@@ -49,14 +42,13 @@ def links(data_dir: Path, output: str) -> None:
 
     Round trips are in milliseconds; - is not known. Rows are from, columns are to.
     """
-    genesis = _genesis(data_dir)
-    said = asyncio.run(_ask_all(genesis.record))
+    record, said = asyncio.run(_ask_all(data_dir))
     if not said:
         _fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
     if output == "json":
-        click.echo(json.dumps(tree(genesis.record, said)))
+        click.echo(json.dumps(tree(record, said)))
         return
-    for line in (*_matrix(genesis.record, said), "", *_mode(said), "", *_predicted(genesis, said)):
+    for line in (*_matrix(record, said), "", *_mode(said), "", *_predicted(record, said)):
         click.echo(line)
 
 
@@ -162,8 +154,8 @@ def _mode(said: dict[str, StatusView]) -> list[str]:
     return lines
 
 
-def _predicted(genesis: SignedGenesis, said: dict[str, StatusView]) -> list[str]:
-    found = predictions(genesis.record, said)
+def _predicted(record: EpochRecord, said: dict[str, StatusView]) -> list[str]:
+    found = predictions(record, said)
     if not found:
         return ["No prediction: some link is not measured yet."]
     lines = [f"{'protocol':<10}{'leader':<16}{'predicted ms':>14}{'measured ms':>14}"]
@@ -182,42 +174,18 @@ def _numbers(peer: PeerView) -> NetworkView:
 # --- asking --------------------------------------------------------------------------------------
 
 
-async def _ask_all(record: EpochRecord) -> dict[str, StatusView]:
-    timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-    async with aiohttp.ClientSession(timeout=timeout) as http:
-        found = await asyncio.gather(*(_ask(http, record, m) for m in record.members))
-    return {status.name: status for status in found if status is not None}
-
-
-async def _ask(
-    http: aiohttp.ClientSession, record: EpochRecord, member: Member
-) -> StatusView | None:
-    """A member's status, its signature checked with a fresh nonce; None where it does not hold."""
-    nonce = secrets.token_bytes(32)
-    url = f"{member.client}/dwcp/v1/status?nonce={nonce.hex()}"
-    try:
-        # the answer is believed by its signature, whatever certificate it came over
-        async with http.get(url, ssl=False) as response:
-            body = await response.content.read(ANSWER_BYTES_MAX)
-            signature = base64.b64decode(response.headers.get("DWCP-Signature", ""))
-    except (aiohttp.ClientError, TimeoutError, ValueError):
-        return None
-    message = scope_of(record, record).signing_bytes("status", nonce + body)
-    if not Ed25519Verifier.check(member.identity, message, signature):
-        return None
-    try:
-        return _decode_status(body)
-    except msgspec.DecodeError:
-        return None
-
-
-def _genesis(data_dir: Path) -> SignedGenesis:
-    try:
-        return _decode_genesis((data_dir / "genesis.msgpack").read_bytes())
-    except FileNotFoundError:
-        _fail(EXIT_NO_CLUSTER, f"{data_dir} holds no cluster: bring one up with `dwcp up`")
-    except msgspec.DecodeError as error:
-        _fail(EXIT_NO_CLUSTER, f"{data_dir}/genesis.msgpack is damaged: {error}")
+async def _ask_all(data_dir: Path) -> tuple[EpochRecord, dict[str, StatusView]]:
+    """The current members, and the verified status of each one that answers."""
+    chain = await newest_chain(genesis_of(data_dir), data_dir)
+    said: dict[str, StatusView] = {}
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_S_MAX)) as http:
+        questions = (ask(http, chain.genesis, member) for member in chain.current.members)
+        async with as_answered(questions) as answers:
+            for answer in answers:
+                with suppress(NoReportError):
+                    status = await answer
+                    said[status.name] = status
+    return chain.current, said
 
 
 def _fail(code: int, sentence: str) -> NoReturn:

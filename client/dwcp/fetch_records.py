@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 
 from dwcp.epoch_follower import ASK_S_MAX
+from dwcp.http_body import read_body
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.records import Member
@@ -46,6 +47,6 @@ async def records_of(
     where = f"{member.client.rstrip('/')}/dwcp/v1/epochs?from={after}"
     try:
         async with asyncio.timeout(ASK_S_MAX), http.get(where, ssl=trust) as response:
-            return _decode_records(await response.content.read(RECORDS_BYTES_MAX)).records
+            return _decode_records(await read_body(response, RECORDS_BYTES_MAX)).records
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
         return ()

@@ -85,6 +85,7 @@ def test_members_are_replaced_under_load_and_none_is_lost(cluster: Local) -> Non
         cluster.ok("admin replace", first[1])
         assert names(cluster) == [first[0], "quickstart-4", first[2], first[3]]
         assert cluster.status()["epoch"] == 1
+    assert "quickstart-4" in cluster.ok("links")
     assert not (cluster.root / "members" / first[1] / "identity.key").exists()
     cluster.wait("the old one to end", lambda: cluster.status()["learners"] == [])
 

@@ -15,7 +15,8 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.client import Client
-from dwcp.console.reports import ANSWER_BYTES_MAX
+from dwcp.fetch_status import ANSWER_BYTES_MAX
+from dwcp.http_body import read_body
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.records import EpochRecord, Member, scope_of
@@ -66,7 +67,7 @@ async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Shown]:
     try:
         # unverified TLS: a proof is believed by its signatures
         async with http.get(f"{member.client}/dwcp/v1/evidence", ssl=False) as response:
-            return _decode_shown(await response.content.read(ANSWER_BYTES_MAX))
+            return _decode_shown(await read_body(response, ANSWER_BYTES_MAX))
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
         return []
 

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from dwcp.client import Client
 from dwcp.console.overview import Event, Overview, Sight, began, changes, known, overview, term
-from dwcp.console.reports import ASK_S_MAX, NoReportError, ask
+from dwcp.fetch_status import ASK_S_MAX, NoReportError, ask
 from dwcp.wire.records import Member
 from dwcp.wire.status import StatusView
 

@@ -14,6 +14,7 @@ import msgspec
 
 from dwcp.ask import as_answered
 from dwcp.epochs import RecordChain
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.epochs import CertifiedRecord
@@ -203,7 +204,7 @@ class Observer:
             async with self._http.get(
                 f"{self._platform.url(name)}/readyz", timeout=TIMEOUT, ssl=False
             ) as response:
-                said = await response.content.read(REASON_BYTES_MAX)
+                said = await read_body(response, REASON_BYTES_MAX)
             reason = _decode_not_ready(said).reason
         except (aiohttp.ClientError, OSError, TimeoutError):
             return None  # it is still starting, or is gone: its process says so

@@ -20,6 +20,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
@@ -200,21 +201,11 @@ class Probe:
             async with self._http.request(
                 method, self._url + path, data=data, headers=headers, timeout=TIMEOUT, ssl=False
             ) as response:
-                body = await _read_bounded(response)
+                body = await read_body(response, BODY_BYTES_MAX)
                 return Answer(response.status, response.headers, body)
         except (aiohttp.ClientError, TimeoutError) as error:
             what = str(error) or type(error).__name__
             raise ProbeError(f"{self.name} does not answer: {what}") from None
-
-
-async def _read_bounded(response: aiohttp.ClientResponse) -> bytes:
-    parts, size = [], 0
-    async for part in response.content.iter_chunked(65_536):
-        size += len(part)
-        if size > BODY_BYTES_MAX:
-            raise ProbeError(f"an answer is longer than {BODY_BYTES_MAX} bytes")
-        parts.append(part)
-    return b"".join(parts)
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:

@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 
 from dwcp.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import Origin
@@ -451,7 +452,7 @@ class KubePlatform:
             async with self._http.get(
                 f"http://{address}:{SERVE_PORT}/origin", timeout=TIMEOUT
             ) as response:
-                origin = _decode_origin(await response.content.read(ORIGIN_BYTES_MAX))
+                origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
             ended = last_words(found)
             problem = f"{name} cannot serve the backup: {ended}" if ended else ""

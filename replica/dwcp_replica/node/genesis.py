@@ -19,6 +19,7 @@ import msgspec
 
 from dwcp.ask import as_answered
 from dwcp.epochs import Invitation, RecordChain
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
@@ -147,7 +148,7 @@ class GenesisKeeper:
             async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
                 if response.status != 200:
                     return
-                body = await response.content.read(GENESIS_BYTES_MAX + 1)
+                body = await read_body(response, GENESIS_BYTES_MAX)
             seen = _decode(body)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError):
             return  # not there yet, or not a member's answer: asked again later

@@ -10,6 +10,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.records import EpochRecord, Member, scope_of
@@ -34,7 +35,7 @@ async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member)
     try:
         # unverified TLS: the report is believed by its signature
         async with http.get(url, ssl=False) as response:
-            body = await response.content.read(ANSWER_BYTES_MAX)
+            body = await read_body(response, ANSWER_BYTES_MAX)
             signature = base64.b64decode(response.headers.get("DWCP-Signature", ""))
     except TimeoutError:
         raise NoReportError("no answer in time") from None
