@@ -220,6 +220,9 @@ def _progressing(seen: Situation) -> Verdict:
         return "True", waits[0].reason, "; ".join(dict.fromkeys(map(waiting, waits)))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
+    settled, reason, why = _mode_settled(seen)
+    if settled == "False":  # after a fail-over, the members return to Raft by themselves
+        return "True", reason, why
     return "False", Reason.SETTLED, "everything is as the resource asks"
 
 

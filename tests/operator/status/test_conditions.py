@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -18,11 +19,17 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.steps import (
+    ChangeKey,
+    CreateGenesis,
+    EnsureKeys,
+    GrowVolume,
+    InviteMember,
     ReportForeignVolume,
     ReportLostVolume,
     ReportRollFailed,
     ReportStopped,
     RollMember,
+    ServeBackup,
     StartMember,
     Step,
     StopMember,
@@ -31,7 +38,7 @@ from dwcp_operator.plan.steps import (
 )
 from dwcp_operator.resource.cluster import CONDITION_TYPES, ClusterStatus, Condition
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import conditions, situation, summary
+from dwcp_operator.status.conditions import Reason, conditions, situation, summary
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 DESIRED = Desired(cluster="demo", members=NAMES)
@@ -425,3 +432,40 @@ def test_the_summary_names_the_worst_thing(
     assert summary(seen) == words
     settled = {c.type: c for c in conditions(seen, 1, (), NOW)}["ModeSettled"]
     assert (settled.status == "False") is ("settings" in changes)
+
+
+def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> None:
+    wanted = replace(DESIRED, mode=ModeRule(fixed="Datacenter"))
+    found: tuple[Condition, ...] = ()
+    for runs, progressing, settled in (
+        ("Internet", ("True", "SwitchingMode"), ("False", "SwitchingMode")),
+        ("Datacenter", ("False", "Settled"), ("True", "ModeAgreed")),
+    ):
+        found = conditions(situation(wanted, observed(*[report(mode=runs)] * 4), ()), 3, found, NOW)
+        said = {c.type: (c.status, c.reason) for c in found}
+        assert (said["Progressing"], said["ModeSettled"]) == (progressing, settled)
+
+
+@pytest.mark.parametrize(
+    ("step", "reason"),
+    [
+        (EnsureKeys(), "CreatingKeys"),
+        (CreateGenesis(), "AgreeingOnGenesis"),
+        (ServeBackup(), "Restoring"),
+        (InviteMember("demo-4"), "ChangingMembers"),
+        (ChangeKey("demo-1"), "ChangingKeys"),
+        (GrowVolume("demo-1", 2**31), "GrowingVolumes"),
+        *((WaitFor(why, ("demo-1",)), why) for why in WaitReason if why != "Paused"),
+    ],
+)
+def test_progress_shows_as_long_as_its_step_is_planned(step: Step, reason: str) -> None:
+    seen = observed(*[report()] * 4)
+    during = conditions(situation(DESIRED, seen, (step,)), 3, (), THEN)
+    after = conditions(situation(DESIRED, seen, ()), 3, during, NOW)
+    shown = [(c.status, c.reason) for c in (*during, *after) if c.type == "Progressing"]
+    assert shown == [("True", reason), ("False", "Settled")]
+
+
+def test_the_reference_explains_every_reason() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
+    assert [reason for reason in (*Reason, *WaitReason) if f"`{reason}`" not in page] == []
