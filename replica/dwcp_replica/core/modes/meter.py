@@ -22,6 +22,8 @@ from typing import Final
 from dwcp_replica.core.modes.reach import Link
 
 SAMPLES_MAX: Final = 16
+PINGS_MAX: Final = 10
+"""Two rounds of pings. A longer round trip shows only after all shorter ones have dropped out."""
 RATES_MAX: Final = 3
 """A small number, so that a drop in bandwidth is noticed soon."""
 SEGMENTS_MIN: Final = 100
@@ -53,7 +55,7 @@ class TcpSample:
 class Meter:
     """The latest samples of one link."""
 
-    _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
+    _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=PINGS_MAX))
     _tcp: deque[TcpSample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     _rates_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
