@@ -19,6 +19,8 @@ from kube.product import Cluster
 from sandbox.cluster import Sandbox
 from sandbox.shell import SandboxError
 
+RECOVERED_S_MAX = 10.0
+
 
 @pytest.fixture(scope="session")
 def sandbox() -> Iterator[Sandbox]:
@@ -57,6 +59,17 @@ def no_member_crashes(request: pytest.FixtureRequest) -> Iterator[None]:
     unplanned = watch.unplanned()
     if request.node.get_closest_marker("faults") is None:
         _fail_for(unplanned)
+
+
+@pytest.fixture(autouse=True)
+def conditions_recover(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test that leaves a cluster with a condition that is not healthy within 10 s."""
+    if "namespace" not in request.fixturenames:
+        yield
+        return
+    found, name = request.getfixturevalue("sandbox"), request.getfixturevalue("namespace")
+    yield
+    found.wait_until(lambda: "; ".join(product.unhealthy(found, name)), RECOVERED_S_MAX)
 
 
 def _fail_for(unplanned: list[Exit]) -> None:

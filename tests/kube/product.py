@@ -19,6 +19,14 @@ SYSTEM = "dwcp-system"
 RELEASE = "dwcp-operator"
 VOLUMES = 24
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
+HEALTHY = {
+    "Available": "True",
+    "Progressing": "False",
+    "Degraded": "False",
+    "QuorumAtRisk": "False",
+    "ByzantineFault": "False",
+    "ModeSettled": "True",
+}
 _CONTEXT = (
     "cli",
     "client",
@@ -120,6 +128,15 @@ def remove_namespace(sandbox: Sandbox, name: str) -> None:
     sandbox.recycle_volumes()
 
 
+def unhealthy(sandbox: Sandbox, namespace: str) -> Iterator[str]:
+    """Describe each condition of the namespace's clusters that lacks its healthy value."""
+    for cluster in sandbox.get("dwcpclusters", f"--namespace={namespace}")["items"]:
+        found = {c["type"]: c for c in cluster.get("status", {}).get("conditions", [])}
+        for kind, healthy in HEALTHY.items():
+            if found.get(kind, {}).get("status") != healthy:
+                yield f"{kind}={healthy} of {cluster['metadata']['name']}, not {found.get(kind)}"
+
+
 class Cluster:
     """One DWCPCluster, as a user sees it."""
 
@@ -200,9 +217,13 @@ class Cluster:
         """Until this mode runs, and is the one that the resource asks for."""
 
         def missing() -> str:
-            settled = self.condition("ModeSettled")
-            done = self.status().get("mode") == mode and settled.get("status") == "True"
-            return "" if done else f"mode {mode}; {settled.get('message')}"
+            raw = self.raw()
+            status = raw.get("status", {})
+            if status.get("observedGeneration") != raw["metadata"]["generation"]:
+                return "a status for the newest spec"
+            (settled,) = (c for c in status["conditions"] if c["type"] == "ModeSettled")
+            done = status.get("mode") == mode and settled["status"] == "True"
+            return "" if done else f"mode {mode}; {status.get('modeReason')}"
 
         self.sandbox.wait_until(missing, timeout_s)
 

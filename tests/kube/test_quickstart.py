@@ -8,8 +8,9 @@ import time
 import pytest
 import yaml
 
-from kube import victims
-from kube.product import ROOT, Cluster
+from kube import reliability, victims
+from kube.load import Load
+from kube.product import HEALTHY, ROOT, Cluster
 from sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
@@ -50,16 +51,20 @@ def test_the_columns_say_where_it_stands(cluster: Cluster) -> None:
 
 
 def test_the_mode_follows_the_resource(cluster: Cluster) -> None:
-    for mode in ("Internet", "Datacenter", "Auto"):
-        began = time.monotonic()
-        patch = json.dumps({"spec": {"mode": mode}})
-        words = ("patch", "dwcpcluster", cluster.name, "--type=merge", f"--patch={patch}")
-        cluster.sandbox.kubectl(*words, cluster.where)
-        runs = "Datacenter" if mode == "Auto" else mode
-        cluster.wait_mode(runs, 30)
-        took_s = time.monotonic() - began
-        assert took_s <= CHANGED_S_MAX, f"{mode} after {took_s:.1f} s"
-        cluster.put("mode", mode)
+    took_s = []
+    with Load(cluster) as load:
+        for mode in ("Internet", "Datacenter") * 10 + ("Auto",):
+            began = time.monotonic()
+            patch = json.dumps({"spec": {"mode": mode}})
+            words = ("patch", "dwcpcluster", cluster.name, "--type=merge", f"--patch={patch}")
+            cluster.sandbox.kubectl(*words, cluster.where)
+            cluster.wait_mode("Datacenter" if mode == "Auto" else mode, 30)
+            took_s.append(time.monotonic() - began)
+    assert load.result is not None
+    slowest = f"the slowest change took {max(took_s):.1f} s"
+    reliability.note("`spec.mode` changed and changed back 10 times", load.result, slowest)
+    assert load.result.lost == 0
+    assert max(took_s) <= CHANGED_S_MAX, slowest
 
 
 def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
@@ -67,11 +72,7 @@ def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     generation = raw["metadata"]["generation"]
     conditions = {c["type"]: c for c in raw["status"]["conditions"]}
     assert {c["observedGeneration"] for c in conditions.values()} == {generation}
-    wanted = {
-        "Available": "True", "Progressing": "False", "Degraded": "False",
-        "QuorumAtRisk": "False", "ByzantineFault": "False", "ModeSettled": "True",
-        "ZonesSpread": "Unknown",
-    }  # fmt: skip
+    wanted = HEALTHY | {"ZonesSpread": "Unknown"}
     assert {kind: c["status"] for kind, c in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
     assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]
