@@ -6,7 +6,7 @@ PIP := $(BIN)/pip --quiet --disable-pip-version-check
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade
 # Each worker imports all tests, so more workers than cores take longer.
 WORKERS := logical
-QUICK := -m "not slow and not processes and not kube and not e2e"
+PLAIN := not programs and not kube and not e2e and not long
 export PYTHONUTF8 := 1
 # With this variable set, every process would compile our modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -55,19 +55,20 @@ lint: setup-dev ## ruff and mypy --strict
 	@$(BIN)/mypy
 
 check: lint ## format, types and the quick tests
-	@$(BIN)/pytest -q -n $(WORKERS) $(QUICK)
+	@$(BIN)/pytest -q -n $(WORKERS) -m "$(PLAIN) and not slow and not processes"
 
-test: check ## all tests that need neither root nor Kubernetes
-	@$(BIN)/pytest -q -n $(WORKERS) --durations=15 -m "slow and not processes and not kube and not e2e"
-	@$(BIN)/pytest -q --durations=15 -m "processes and not kube and not e2e"
+test: lint ## all tests that need only Python, including those with real processes
+	@$(BIN)/pytest -q -n $(WORKERS) --durations=15 -m "$(PLAIN)"
 
-test-kube: setup-dev ## the tests on real Kubernetes, which it installs on this machine (Debian, as root)
+test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, which it installs (Debian, as root)
+	@$(BIN)/pytest -q --durations=15 -m "programs and not kube and not e2e and not long"
 	@$(BIN)/pytest -q --durations=15 -m "kube and not e2e"
 
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes docs/reference/reliability.md
 	@DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
 
 long: lint ## larger counts: mutated frames, document histories, new lives (over an hour)
+	@$(BIN)/pytest -q -n $(WORKERS) --timeout 600 -m long
 	@PYTHONPATH=tests $(BIN)/python -m replica.fuzz --frames 100000
 	@DWCP_FUZZ_FRAMES=100000 $(BIN)/pytest -q --timeout 36000 tests/client/gateway/test_rpc.py tests/client/gateway/test_server.py -k 'mutated or never'
 	@DWCP_CRDT_EXAMPLES=10000 $(BIN)/pytest -q --timeout 36000 tests/client/crdt

@@ -6,12 +6,15 @@ import gzip
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from console.conftest import ROOT, SOURCES
 
 BUILT = ROOT / "client" / "dwcp" / "console" / "static"
 BYTES_MAX = 300_000
 
 
+@pytest.mark.programs
 def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
     subprocess.run(["node", "build.mjs", str(tmp_path)], cwd=SOURCES, check=True, timeout=60)
     built = {file.name: file.read_bytes() for file in BUILT.iterdir()}
@@ -20,6 +23,7 @@ def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
     assert built == fresh, "run `make console`, and commit client/dwcp/console/static"
 
 
+@pytest.mark.programs
 def test_types_hold(packages: Path) -> None:
     tsc = packages / ".bin" / "tsc"
     subprocess.run([str(tsc), "--noEmit"], cwd=SOURCES, check=True, timeout=60)

@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, BrowserContext, Page, expect
 from console.conftest import Cluster, running, start_gateway
 from dwcp.sync import SyncClient
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(240)]
 
 Check = Callable[[Page], None]
 Keep = Callable[[Page, str], None]

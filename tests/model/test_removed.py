@@ -27,6 +27,14 @@ SMALL: list[Model[Any]] = [
     Record(entries=1),
     HandOver("ABCD", "EFGH", "ABCD"),
 ]
+LONG = {
+    "cc-of-current-term",
+    "cert-ack-needs-own-ack",
+    "cert-acks-of-one-term",
+    "new-view-takes-highest",
+    "recover-term-before-cc",
+}
+"""Rules whose counterexample takes ten seconds or more to find."""
 
 
 @pytest.mark.parametrize("small", SMALL, ids=str)
@@ -36,7 +44,9 @@ def test_the_rules_hold(small: Model[Any]) -> None:
     assert found.exhausted
 
 
-@pytest.mark.parametrize("rule", REMOVED)
+@pytest.mark.parametrize(
+    "rule", [pytest.param(r, marks=[pytest.mark.long] if r in LONG else []) for r in REMOVED]
+)
 def test_a_missing_rule_breaks_something(rule: str) -> None:
     found = search(without(rule))
     assert found.violation is not None, f"nothing breaks without {rule}: {found}"

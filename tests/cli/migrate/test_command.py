@@ -21,7 +21,7 @@ from peers.build import ensure
 from replica.harness import Processes
 from replica.ports import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]  # etcd may have to be built
+pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
 
 
 def test_from_the_first_copy_to_the_end(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from dwcp_cli.migrate.copying import digest
 from dwcp_cli.migrate.following import Follower, MigrationError, prepare
 from dwcp_cli.migrate.stores import Store, first, header_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # etcd may have to be built
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30
 
 

@@ -21,7 +21,7 @@ from dwcp_cli.migrate.server import servers
 from dwcp_cli.migrate.stores import header_of
 from replica.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # etcd may have to be built
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30
 
 

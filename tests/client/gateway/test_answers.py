@@ -22,7 +22,7 @@ from client.gateway.running import running
 from client.gateway.test_server import PATHS, b64
 from replica.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
 Json = Any
 PROJECT: Final = Path(__file__).resolve().parents[3]

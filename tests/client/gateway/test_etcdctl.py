@@ -18,7 +18,7 @@ from dwcp.wire.operations import PutRequest
 from peers.build import ensure
 from replica.ports import free_port
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 15
 
 

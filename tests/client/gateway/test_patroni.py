@@ -14,7 +14,7 @@ from peers.packages import python_with
 from replica.harness import Processes
 from replica.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(400)]
 
 TTL_S = 30
 """Patroni's usual: a leader that is gone loses its lock after so long."""

@@ -22,7 +22,7 @@ from replica.harness import Http, Operator, Processes
 from replica.ports import free_port
 from sandbox.shell import tail
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PROGRAMS = Path(__file__).parents[2] / "peers" / "programs"
 READY = "ready"

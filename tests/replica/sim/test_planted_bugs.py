@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import pkgutil
-import time
+import re
 from pathlib import Path
 
 import pytest
@@ -28,7 +28,7 @@ QUICK = (
     "stale-checkpoint-accepted",
     "repetitions-executed",
 )
-SUBSET_S = 90
+SLOW_S_MAX = 1.0
 
 
 def caught(name: str) -> Caught:
@@ -43,15 +43,16 @@ def test_a_planted_bug_is_caught(name: str) -> None:
     caught(name)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_ninety_seconds_of_planted_bugs() -> None:
-    began_s = time.monotonic()
-    names = [name for name in PLANTED if name not in QUICK]
-    hunted = 0
-    while hunted < 20 or (hunted < len(names) and time.monotonic() - began_s < SUBSET_S):
-        caught(names[hunted])
-        hunted += 1
+def by_duration(name: str) -> object:
+    """Leave a bug to `make long` if its last recorded search took long."""
+    row = re.search(rf"\| {re.escape(name)} \| yes \| \d+ \| ([\d.]+) ", ASSURANCE.read_text())
+    is_long = row is not None and float(row[1]) > SLOW_S_MAX
+    return pytest.param(name, marks=pytest.mark.long if is_long else pytest.mark.slow)
+
+
+@pytest.mark.parametrize("name", [by_duration(name) for name in PLANTED if name not in QUICK])
+def test_every_other_planted_bug_is_caught(name: str) -> None:
+    caught(name)
 
 
 def test_there_are_enough() -> None:

@@ -14,9 +14,8 @@ from dwcp_replica.sim.linear import Operation, key_histories
 from dwcp_replica.sim.run import Simulation
 from dwcp_replica.sim.scenario import derive
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
-LIVES = 36
 OPERATIONS = 300
 """In one life, by three clients at once."""
 
@@ -47,20 +46,21 @@ def porcupine(peer: Callable[[str], Path]) -> Path:
     return peer("porcupine") / "porcupine"
 
 
+@pytest.mark.parametrize("runs", [4, pytest.param(36, marks=pytest.mark.long)])
 def test_histories_under_faults_are_linearizable(
-    porcupine: Path, tell: Callable[[str], None]
+    runs: int, porcupine: Path, tell: Callable[[str], None]
 ) -> None:
     """Ours has judged each life when it ends; here the other one judges all of them."""
     history: list[str] = []
-    for seed in range(LIVES):
+    for seed in range(runs):
         life = Simulation(derive(seed, 4, OPERATIONS))
         life.run()
         calls = [call for client in life.clients for call in client.calls]
         for key, one in sorted(key_histories(calls).items()):
             history += lines(seed, key, one)
-    assert len(history) >= 10_000
+    assert len(history) >= runs * 280
     assert verdict(porcupine, history) == "ok"
-    tell(f"porcupine: {len(history)} operations of {LIVES} lives under faults are linearizable")
+    tell(f"porcupine: {len(history)} operations of {runs} runs under faults are linearizable")
 
 
 def test_a_stale_read_is_noticed(porcupine: Path) -> None:

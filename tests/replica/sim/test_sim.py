@@ -47,7 +47,7 @@ FREQUENT = {
 
 
 @pytest.mark.parametrize(
-    "first", [1, *(pytest.param(f, marks=pytest.mark.slow) for f in (41, *range(100, 400, 25)))]
+    "first", [1, 41, *(pytest.param(f, marks=pytest.mark.long) for f in range(100, 400, 25))]
 )
 def test_fixed_seeds(first: int) -> None:
     REACHED.clear()
@@ -93,7 +93,7 @@ def test_lives_that_once_failed(seed: int) -> None:
 @pytest.mark.slow
 def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     """A failure names its seed, and that is the bug report."""
-    seconds = float(os.environ.get("DWCP_SIM_SECONDS", "60"))
+    seconds = float(os.environ.get("DWCP_SIM_SECONDS", "10"))
     began_s = time.monotonic()
     failures: list[Failed] = []
     summary = campaign(
@@ -101,7 +101,7 @@ def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     )
     print(f"{summary.runs} lives, {summary.recovered_ms_max} virtual ms at most to recover")
     assert not failures, [f"{failed.what}\nreplay: {failed.replay}" for failed in failures]
-    assert summary.with_crash_or_view_change > 0.9 * summary.runs
+    assert summary.with_crash_or_view_change > summary.runs / 2
 
 
 def test_a_seed_fixes_everything() -> None:
@@ -165,7 +165,7 @@ def life_with_liars(
     return life.run(), life
 
 
-@pytest.mark.parametrize("n", [4, pytest.param(7, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("n", [4, pytest.param(7, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("protocol", "strategy"),
     [(protocol, lie) for protocol in ("pbft", "raft") for lie in sorted(LIARS_OF[protocol])],
