@@ -41,9 +41,9 @@ async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
             edit.set(key, value)
     await asyncio.gather(ann.safe(), bob.safe())
     await until(lambda: ann.heads == bob.heads, what="both have both")
-    for room in here.rooms().values():
+    for service in here.documents().values():
         await until(
-            lambda r=room: r.store.find("notes").heads == ann.heads, what="members have both"
+            lambda r=service: r.store.find("notes").heads == ann.heads, what="members have both"
         )
 
 
@@ -88,9 +88,10 @@ def test_members_and_clients_show_what_the_log_says_and_people_settle_the_rest(
             await until(
                 lambda: not other.conflicts() or len(other.conflicts()) == 2, what="settled"
             )
-            for room in here.rooms().values():
+            for service in here.documents().values():
                 await until(
-                    lambda r=room: r.store.find("notes").heads == other.heads, what="members know"
+                    lambda r=service: r.store.find("notes").heads == other.heads,
+                    what="members know",
                 )
             assert (await asked(here, "conflicts", ""))["waiting"] == []
             assert (await asked(here, "view/notes", "notes"))["view"]["title"] == "settled"
