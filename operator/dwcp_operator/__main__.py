@@ -45,9 +45,15 @@ EXIT_REFUSED = 78
 @click.option("--http-host", envvar="DWCP_HTTP_HOST", default="0.0.0.0")  # noqa: S104 - probes
 @click.option("--http-port", envvar="DWCP_HTTP_PORT", default=8080)
 def _command(
-    image: str, image_pull_policy: str | None, namespaces: str, volume_access_mode: AccessMode,
-    identity: str, lease_namespace: str, http_host: str, http_port: int,
-) -> int:  # fmt: skip
+    image: str,
+    image_pull_policy: str | None,
+    namespaces: str,
+    volume_access_mode: AccessMode,
+    identity: str,
+    lease_namespace: str,
+    http_host: str,
+    http_port: int,
+) -> int:
     """Run the operator of DWCP clusters on Kubernetes."""
     logs.configure()
     options = Options(

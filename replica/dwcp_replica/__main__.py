@@ -141,12 +141,24 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option("--features", default=",".join(sorted(USUAL)), help="Parts of mode detection.")
 @click.option("--test-strategy", hidden=True)
 def _command(
-    data: Path, name: str, cluster: str, namespace: str, client_listen: Address,
-    peer_listen: Address, token_file: Path | None, log_format: LogFormat,
-    machine: str | None, log_bytes: int, restore: str | None, test_strategy: str | None,
-    features: str, client_tls_certificate: Path | None, client_tls_key: Path | None, *,
+    data: Path,
+    name: str,
+    cluster: str,
+    namespace: str,
+    client_listen: Address,
+    peer_listen: Address,
+    token_file: Path | None,
+    log_format: LogFormat,
+    machine: str | None,
+    log_bytes: int,
+    restore: str | None,
+    test_strategy: str | None,
+    features: str,
+    client_tls_certificate: Path | None,
+    client_tls_key: Path | None,
+    *,
     client_tls: bool,
-) -> int:  # fmt: skip
+) -> int:
     """Run one replica of a DWCP cluster."""
     config = NodeConfig(
         data=data,

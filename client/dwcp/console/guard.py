@@ -87,9 +87,14 @@ def _is_ours(host: str, names: Collection[str]) -> bool:
 def set_session(request: web.Request, response: web.Response, token: str, age_s: int) -> None:
     """Give the browser a token, for requests of the console's own page only."""
     response.set_cookie(
-        COOKIE, token, max_age=age_s, path="/console", httponly=True, samesite="Strict",
+        COOKIE,
+        token,
+        max_age=age_s,
+        path="/console",
+        httponly=True,
+        samesite="Strict",
         secure=request.secure,
-    )  # fmt: skip
+    )
 
 
 def end_session(response: web.Response) -> None:

@@ -179,9 +179,13 @@ def known(before: Overview | None, after: Overview) -> Overview:
     old, new = before.agreed, after.agreed
     led = new if new.leader is not None else old
     agreed = msgspec.structs.replace(
-        new, epoch=new.epoch or old.epoch, view=led.view, leader=led.leader,
-        mode=new.mode or old.mode, revision=new.revision or old.revision,
-    )  # fmt: skip
+        new,
+        epoch=new.epoch or old.epoch,
+        view=led.view,
+        leader=led.leader,
+        mode=new.mode or old.mode,
+        revision=new.revision or old.revision,
+    )
     return msgspec.structs.replace(after, agreed=agreed)
 
 
@@ -217,9 +221,13 @@ def _row(
     if report is None or sight.problem is not None:
         reason = sight.problem or "not asked yet"
         return MemberRow(
-            name=name, address=address, state="down", reason=reason, role="",
+            name=name,
+            address=address,
+            state="down",
+            reason=reason,
+            role="",
             last_contact_ms=sight.age_ms,
-        )  # fmt: skip
+        )
     peers = [peer for other in reports for peer in other.peers if peer.name == name]
     suspicions = Counter(peer.suspicion for peer in peers if peer.suspicion is not None)
     return MemberRow(

@@ -103,9 +103,12 @@ def authority(old: Authority | None, name: str, now: datetime) -> Authority:
 
 
 def renewed(
-    found: Mapping[str, bytes] | None, by: Authority, name: str, hosts: Sequence[str],
+    found: Mapping[str, bytes] | None,
+    by: Authority,
+    name: str,
+    hosts: Sequence[str],
     now: datetime,
-) -> dict[str, bytes] | None:  # fmt: skip
+) -> dict[str, bytes] | None:
     """What a certificate's Secret should hold now; None when it is good as it is."""
     if found is None or _is_due(found, by, hosts, now):
         return by.issue(name, hosts, now)
@@ -156,10 +159,16 @@ def _builder(
 
 def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=True, key_cert_sign=signs_certificates, crl_sign=signs_certificates,
-        content_commitment=False, key_encipherment=False, data_encipherment=False,
-        key_agreement=False, encipher_only=False, decipher_only=False,
-    )  # fmt: skip
+        digital_signature=True,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
 
 
 def _name(name: str) -> x509.Name:

@@ -77,9 +77,12 @@ class Gateways:
     """Keeps one cluster's gateways; `now` is the time by which certificates are renewed."""
 
     def __init__(
-        self, writer: Writer, events: Events, settings: PodSettings,
+        self,
+        writer: Writer,
+        events: Events,
+        settings: PodSettings,
         now: Callable[[], datetime] = utc,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._writer = writer
         self._events = events
         self._settings = settings

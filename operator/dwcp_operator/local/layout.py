@@ -237,9 +237,14 @@ def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
 
 def _check_unused(path: Path) -> None:
     known = {
-        "supervisor.lock", "manifest.yaml", "backup-path", "origin.msgpack",
-        "admin.key", "client.key", "clients",
-    }  # fmt: skip
+        "supervisor.lock",
+        "manifest.yaml",
+        "backup-path",
+        "origin.msgpack",
+        "admin.key",
+        "client.key",
+        "clients",
+    }
     if not path.is_dir() or any(p.name not in known for p in path.iterdir()):
         raise NotADataDirectoryError(
             f"{path} holds something else: name an empty or new directory with --data"

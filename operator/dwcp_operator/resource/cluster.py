@@ -266,9 +266,14 @@ class Condition(Model):
     """One aspect of the cluster's state, as Kubernetes conditions are."""
 
     type: Literal[
-        "Available", "Progressing", "Degraded", "QuorumAtRisk", "ByzantineFault", "ModeSettled",
+        "Available",
+        "Progressing",
+        "Degraded",
+        "QuorumAtRisk",
+        "ByzantineFault",
+        "ModeSettled",
         "ZonesSpread",
-    ]  # fmt: skip
+    ]
     """The condition."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""

@@ -285,15 +285,19 @@ def _spec_rules() -> Iterator[Schema]:
 def _duration_rules() -> Iterator[Schema]:
     for field, least_ms, most_ms, use in (
         (
-            ".requestTimeout", rules.REQUEST_TIMEOUT_MS_MIN, rules.REQUEST_TIMEOUT_MS_MAX,
+            ".requestTimeout",
+            rules.REQUEST_TIMEOUT_MS_MIN,
+            rules.REQUEST_TIMEOUT_MS_MAX,
             "100ms to 60s",
         ),
         (
-            ".upgrade.stepDeadline", rules.STEP_DEADLINE_MS_MIN, rules.STEP_DEADLINE_MS_MAX,
+            ".upgrade.stepDeadline",
+            rules.STEP_DEADLINE_MS_MIN,
+            rules.STEP_DEADLINE_MS_MAX,
             "10s to 3600s",
         ),
         (".upgrade.settleTime", 0, rules.SETTLE_TIME_MS_MAX, "0s to 600s"),
-    ):  # fmt: skip
+    ):
         least = f"duration(self{field}) >= duration('{least_ms}ms') && " if least_ms else ""
         rule = f"{least}duration(self{field}) <= duration('{most_ms}ms')"
         yield _rule(rule, f"spec{field} is out of range: use {use}", field)

@@ -41,9 +41,11 @@ class Features(Model):
 
     def _words(self, place: int, n: int) -> Iterator[str]:
         shares = {
-            "measure": self.measuring, "report": self.reporting, "switch": self.switching,
+            "measure": self.measuring,
+            "report": self.reporting,
+            "switch": self.switching,
             "place": self.placing,
-        }  # fmt: skip
+        }
         for word, percent in shares.items():
             if place * 100 < percent * n:
                 yield word

@@ -28,9 +28,14 @@ from dwcp_operator.status.progress import activity, waiting
 
 Status = Literal["True", "False", "Unknown"]
 Type = Literal[
-    "Available", "Progressing", "Degraded", "QuorumAtRisk", "ByzantineFault", "ModeSettled",
+    "Available",
+    "Progressing",
+    "Degraded",
+    "QuorumAtRisk",
+    "ByzantineFault",
+    "ModeSettled",
     "ZonesSpread",
-]  # fmt: skip
+]
 
 
 class Reason(StrEnum):

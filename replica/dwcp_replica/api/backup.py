@@ -50,9 +50,11 @@ class BackupHandler:
         found = self._host.backup()
         if found is None:
             return self._problems.json(
-                503, "no-checkpoint", "no certified state can be shown now: ask another replica, "
+                503,
+                "no-checkpoint",
+                "no certified state can be shown now: ask another replica, "
                 "or after the next checkpoint",
-            )  # fmt: skip
+            )
         outline, view = found
         self._busy = True
         try:

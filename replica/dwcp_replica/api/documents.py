@@ -132,9 +132,11 @@ class DocumentsHandler:
             message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
             return self._problems.json(503, "too-many-connections", message)
         ws = web.WebSocketResponse(
-            heartbeat=HEARTBEAT_S, timeout=_CLOSE_TIMEOUT_S, compress=False,
+            heartbeat=HEARTBEAT_S,
+            timeout=_CLOSE_TIMEOUT_S,
+            compress=False,
             max_msg_size=FRAME_BYTES_MAX,
-        )  # fmt: skip
+        )
         await ws.prepare(request)
         self._sockets.add(ws)
         try:
@@ -167,9 +169,13 @@ class DocumentsHandler:
             request.transport.abort()
 
     async def _read(
-        self, room: DocumentService, client: bytes, link: int, outlet: _Outlet,
+        self,
+        room: DocumentService,
+        client: bytes,
+        link: int,
+        outlet: _Outlet,
         ws: web.WebSocketResponse,
-    ) -> None:  # fmt: skip
+    ) -> None:
         opened: set[str] = set()
         while True:
             frame = await ws.receive()
@@ -185,9 +191,13 @@ class DocumentsHandler:
                 room.client_says(link, allowed, len(frame.data))
 
     def _allowed(
-        self, room: DocumentService, client: bytes, outlet: _Outlet, opened: set[str],
+        self,
+        room: DocumentService,
+        client: bytes,
+        outlet: _Outlet,
+        opened: set[str],
         message: ClientGossip,
-    ) -> ClientGossip | None:  # fmt: skip
+    ) -> ClientGossip | None:
         """What of a message this client may say; the rest is answered and counted."""
         if isinstance(message, Taken):
             return message

@@ -75,10 +75,16 @@ class Core:
     """
 
     def __init__(
-        self, genesis: EpochRecord, me: int, signer: Signer, verifier: Verifier, mute: str | None,
-        record: EpochRecord | None = None, state: StateTree | None = None,
+        self,
+        genesis: EpochRecord,
+        me: int,
+        signer: Signer,
+        verifier: Verifier,
+        mute: str | None,
+        record: EpochRecord | None = None,
+        state: StateTree | None = None,
         draw: Draw | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.phase = EpochPhase.ACTIVE if record is None else EpochPhase.FETCHING
         record = record or genesis
         self._state = state

@@ -85,8 +85,17 @@ KEEPERS: Final[dict[type[Any], Callable[[Keeper, Core, int, Any], None]]] = {
 }
 """Messages that belong to no particular epoch."""
 OUTSIDERS_MAY_SEND: Final = (
-    Status, Fetch, FetchHistory, FetchElections, FetchBodies, FetchCheckpoint, FetchState, Records,
-    History, StableCheckpoint, StateChunk,
-)  # fmt: skip
+    Status,
+    Fetch,
+    FetchHistory,
+    FetchElections,
+    FetchBodies,
+    FetchCheckpoint,
+    FetchState,
+    Records,
+    History,
+    StableCheckpoint,
+    StateChunk,
+)
 """Accepted from learners and former members: requests, and answers that prove themselves."""
 LAGGARDS_SEND: Final = (Seal, SlotProposal, SlotVote, SlotChange, ViewChange)

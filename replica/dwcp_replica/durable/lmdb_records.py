@@ -107,9 +107,16 @@ class LmdbRecords:
         self, directory: Path, map_bytes: int = MAP_BYTES, digest_every: int = DIGEST_EVERY
     ) -> None:
         self._env = lmdb.open(
-            str(directory), map_size=map_bytes, max_dbs=4, max_readers=64, sync=False,
-            metasync=False, writemap=False, readahead=False, meminit=False,
-        )  # fmt: skip
+            str(directory),
+            map_size=map_bytes,
+            max_dbs=4,
+            max_readers=64,
+            sync=False,
+            metasync=False,
+            writemap=False,
+            readahead=False,
+            meminit=False,
+        )
         self.records_db = self._env.open_db(b"records")
         self.nodes_db = self._env.open_db(b"nodes")
         self._meta_db = self._env.open_db(b"meta")
@@ -222,9 +229,11 @@ class LmdbRecords:
         self._changed.update(changes)
         self._trie.update(changes)
         left = self._undigested.items()
-        self._undigested = {} if changes is self._undigested else {
-            key: value for key, value in left if key not in changes
-        }  # fmt: skip
+        self._undigested = (
+            {}
+            if changes is self._undigested
+            else {key: value for key, value in left if key not in changes}
+        )
         self._digest_at = len(self._undigested) + self._digest_every
 
     def node(self, place: bytes) -> bytes | None:
@@ -316,8 +325,10 @@ class LmdbRecords:
         nodes = {_place(place): node for place, node in due.nodes.items()}
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
         changes = {
-            self.records_db: due.records, self.nodes_db: nodes, self._meta_db: {_TARGET: target}
-        }  # fmt: skip
+            self.records_db: due.records,
+            self.nodes_db: nodes,
+            self._meta_db: {_TARGET: target},
+        }
         return LmdbWriter(self._env, upto, changes)
 
     def _due(self, upto: int) -> _Layer:

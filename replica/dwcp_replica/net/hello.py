@@ -122,9 +122,12 @@ def answer(local: LocalMember, certificate: bytes, challenge: bytes) -> bytes:
 
 
 def check(
-    local: LocalMember, number_of: Callable[[bytes], int | None], verifier: Verifier,
-    nonce: bytes, frame: bytes,
-) -> tuple[int, int]:  # fmt: skip
+    local: LocalMember,
+    number_of: Callable[[bytes], int | None],
+    verifier: Verifier,
+    nonce: bytes,
+    frame: bytes,
+) -> tuple[int, int]:
     """The dialer's number, by its key, and the version to speak with it. Raises HelloError."""
     if len(frame) > HELLO_BYTES_MAX:
         raise HelloError("hello-oversize")

@@ -105,10 +105,15 @@ class LinkWatch:
     """Measures this member's links to all others, and answers their pings."""
 
     def __init__(
-        self, genesis: bytes, members: Callable[[], Sequence[Member]],
-        signer: Callable[[], Signer], verifier: Verifier, road: Road, counters: PeerCounters,
+        self,
+        genesis: bytes,
+        members: Callable[[], Sequence[Member]],
+        signer: Callable[[], Signer],
+        verifier: Verifier,
+        road: Road,
+        counters: PeerCounters,
         pace: Callable[[], Pace],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._genesis = genesis
         self._members = members
         self._signer = signer

@@ -50,9 +50,14 @@ class PeerServer:
     """
 
     def __init__(
-        self, roster: Roster, verifier: Verifier, deliver: Deliver, counters: PeerCounters,
-        met: Callable[[int], None], left: Callable[[int], None],
-    ) -> None:  # fmt: skip
+        self,
+        roster: Roster,
+        verifier: Verifier,
+        deliver: Deliver,
+        counters: PeerCounters,
+        met: Callable[[int], None],
+        left: Callable[[int], None],
+    ) -> None:
         self._roster = roster
         self._verifier = verifier
         self._deliver = deliver

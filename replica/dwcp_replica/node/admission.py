@@ -60,11 +60,21 @@ class Admission:
     """The client side of one running replica (api.host.ClientService)."""
 
     def __init__(
-        self, *, genesis: EpochRecord, record: EpochRecord, me: int, signer: Signer,
-        verifier: Ed25519Verifier, gate: SignatureGate, engine: Engine, store: Store,
-        metrics: ReplicaMetrics, reply_hook: ReplyHook | None,
-        may_read: Callable[[Sequence[Read]], bool], supervisor: Supervisor,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        genesis: EpochRecord,
+        record: EpochRecord,
+        me: int,
+        signer: Signer,
+        verifier: Ed25519Verifier,
+        gate: SignatureGate,
+        engine: Engine,
+        store: Store,
+        metrics: ReplicaMetrics,
+        reply_hook: ReplyHook | None,
+        may_read: Callable[[Sequence[Read]], bool],
+        supervisor: Supervisor,
+    ) -> None:
         self.genesis = genesis
         self.verifier = verifier
         self.replies = ReplyRoutes()
@@ -193,9 +203,12 @@ class Admission:
                     self.replies.deliver(outcome.client, reply)
 
     def _take(
-        self, envelope: Envelope, body: EnvelopeBody, request: bytes,
+        self,
+        envelope: Envelope,
+        body: EnvelopeBody,
+        request: bytes,
         answer: Callable[[Answer], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         match self._store.lookup(envelope, body):
             case Outcome() as known:
                 reply = self._reply(known)

@@ -98,10 +98,17 @@ class MemberDocuments:
     """The documents of one running replica (net.dialer.SecondLane)."""
 
     def __init__(
-        self, *, path: Path, genesis: EpochRecord, records: Sequence[EpochRecord],
+        self,
+        *,
+        path: Path,
+        genesis: EpochRecord,
+        records: Sequence[EpochRecord],
         me: int | None,
-        signer: Signer, verifier: Ed25519Verifier, gate: SignatureGate, metrics: ReplicaMetrics,
-    ) -> None:  # fmt: skip
+        signer: Signer,
+        verifier: Ed25519Verifier,
+        gate: SignatureGate,
+        metrics: ReplicaMetrics,
+    ) -> None:
         self._genesis = genesis
         self._genesis_hash = genesis.hash()
         self._authors = EpochAuthors(records)

@@ -83,9 +83,14 @@ class FrontierVoter:
     """One member's part in forgetting."""
 
     def __init__(
-        self, documents: MemberDocuments, keys: Callable[[], KeyStore | None], genesis: bytes,
-        signer: Callable[[], Signer], submit: Callable[[Envelope], None], metrics: ReplicaMetrics,
-    ) -> None:  # fmt: skip
+        self,
+        documents: MemberDocuments,
+        keys: Callable[[], KeyStore | None],
+        genesis: bytes,
+        signer: Callable[[], Signer],
+        submit: Callable[[Envelope], None],
+        metrics: ReplicaMetrics,
+    ) -> None:
         self._documents = documents
         self._keys = keys
         self._genesis = genesis

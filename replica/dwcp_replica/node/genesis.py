@@ -70,9 +70,11 @@ class GenesisKeeper:
         stored = self._directory.genesis
         if stored is not None and stored.record != offer.record:
             raise GenesisRefusedError(
-                409, "genesis-conflict", "this member has another genesis already, for ever: "
+                409,
+                "genesis-conflict",
+                "this member has another genesis already, for ever: "
                 "offer that one, or use a new member with an empty directory",
-            )  # fmt: skip
+            )
         if (fault := check_genesis(offer, self._verifier)) is not None:
             raise GenesisRefusedError(400, "genesis-invalid", fault)
         if (fault := self._foreign(offer.record)) is not None:
@@ -160,9 +162,11 @@ class GenesisKeeper:
         token = self._config.token
         if token is None:
             raise GenesisRefusedError(
-                403, "token-mac", "this member was started without --token-file: "
+                403,
+                "token-mac",
+                "this member was started without --token-file: "
                 "nobody can prove to it that a genesis is the right one",
-            )  # fmt: skip
+            )
         right = hmac.digest(token, message, hashlib.sha256)
         if not hmac.compare_digest(right, mac):
             _log.warning("genesis-refused", extra={"reason": "token-mac"})

@@ -27,9 +27,14 @@ class Intake:
     """
 
     def __init__(
-        self, genesis: EpochRecord, record: EpochRecord, gate: SignatureGate, inbox: Inbox,
-        store: Store, metrics: ReplicaMetrics,
-    ) -> None:  # fmt: skip
+        self,
+        genesis: EpochRecord,
+        record: EpochRecord,
+        gate: SignatureGate,
+        inbox: Inbox,
+        store: Store,
+        metrics: ReplicaMetrics,
+    ) -> None:
         self._genesis = genesis
         self._gate = gate
         self._inbox = inbox

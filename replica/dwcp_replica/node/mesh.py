@@ -62,9 +62,15 @@ class Mesh:
     """
 
     def __init__(
-        self, genesis: bytes, record: EpochRecord, keys: tuple[Signer, bytes], verifier: Verifier,
-        deliver: Deliver, counters: PeerCounters, documents: PeerDocuments,
-    ) -> None:  # fmt: skip
+        self,
+        genesis: bytes,
+        record: EpochRecord,
+        keys: tuple[Signer, bytes],
+        verifier: Verifier,
+        deliver: Deliver,
+        counters: PeerCounters,
+        documents: PeerDocuments,
+    ) -> None:
         self._documents = documents
         self._genesis = genesis
         self._certificate = keys[1]

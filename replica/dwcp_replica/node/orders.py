@@ -34,9 +34,11 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
     if (reason := switch_fault(membership, order)) is not None:
         words = {
-            "order": order.epoch, "epoch": record.epoch, "n": len(order.members),
+            "order": order.epoch,
+            "epoch": record.epoch,
+            "n": len(order.members),
             "protocol": order.protocol,
-        }  # fmt: skip
+        }
         said = _SENTENCES.get(reason, "the order does not fit epoch {epoch}")
         return reason, said.format(**words)
     for member in order.members:

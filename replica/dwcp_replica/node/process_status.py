@@ -48,9 +48,13 @@ def _disk_free_bytes(directory: Path) -> int | None:
 
 
 def status(
-    config: NodeConfig, started_at: datetime, phase: Phase, hindrance: str | None,
-    record: EpochRecord | None, running: RunningReplica | None,
-) -> StatusView:  # fmt: skip
+    config: NodeConfig,
+    started_at: datetime,
+    phase: Phase,
+    hindrance: str | None,
+    record: EpochRecord | None,
+    running: RunningReplica | None,
+) -> StatusView:
     """The status of a process in any phase; `hindrance` is why it does not vote."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
@@ -208,11 +212,15 @@ def _modes(running: RunningReplica) -> ModesView:
         last_switch=None
         if last is None
         else SwitchView(
-            last.before.value, last.after.value, last.reason, last.index, last.at_ms,
+            last.before.value,
+            last.after.value,
+            last.reason,
+            last.index,
+            last.at_ms,
             _network(network_of(last.network)),
         ),
         commit_ms=running.engine.commit_ms if _leads(running) else None,
-    )  # fmt: skip
+    )
 
 
 def _held(record: EpochRecord, by_genesis: Mode | None) -> str | None:

@@ -22,9 +22,13 @@ _SENTENCES: Final = {
 
 
 def key_refusal(
-    request: KeyRequest, records: tuple[EpochRecord, EpochRecord], me: int | None,
-    *, settling: bool, mute: str | None,
-) -> Refusal | None:  # fmt: skip
+    request: KeyRequest,
+    records: tuple[EpochRecord, EpochRecord],
+    me: int | None,
+    *,
+    settling: bool,
+    mute: str | None,
+) -> Refusal | None:
     """Why no key is made, as a word and a sentence; `records` are genesis and the present one."""
     genesis, record = records
     scope = scope_of(genesis, record)

@@ -86,10 +86,15 @@ class RunningReplica:
     """Joins what was recovered with peers and clients. Implements engine.Effects."""
 
     def __init__(
-        self, directory: DataDirectory, genesis: EpochRecord, found: Recovered,
-        metrics: ReplicaMetrics, make_hooks: HookMaker | None, log_bytes: int = LOG_BYTES_MIN,
+        self,
+        directory: DataDirectory,
+        genesis: EpochRecord,
+        found: Recovered,
+        metrics: ReplicaMetrics,
+        make_hooks: HookMaker | None,
+        log_bytes: int = LOG_BYTES_MIN,
         features: frozenset[Feature] = USUAL,
-    ) -> None:  # fmt: skip
+    ) -> None:
         outbound: OutboundHook | None = None
         reply: ReplyHook | None = None
         standing = found.core.standing()
@@ -125,33 +130,74 @@ class RunningReplica:
         self.replay_upto = self.engine.standing.final
         self._read_from = self.engine.standing.last
         self.admission = Admission(
-            genesis=genesis, record=self.record, me=self.me or 0, signer=signer,
-            verifier=found.verifier, gate=self._gate, engine=self.engine, store=store,
-            metrics=metrics, reply_hook=reply, may_read=self._may_read,
+            genesis=genesis,
+            record=self.record,
+            me=self.me or 0,
+            signer=signer,
+            verifier=found.verifier,
+            gate=self._gate,
+            engine=self.engine,
+            store=store,
+            metrics=metrics,
+            reply_hook=reply,
+            may_read=self._may_read,
             supervisor=self.supervisor,
-        )  # fmt: skip
+        )
+        self._set_up_documents(found, signer)
+        self._set_up_network(found, signer, features)
+
+    def _set_up_documents(self, found: Recovered, signer: Signer) -> None:
+        """Open the shared documents, and prepare the votes on deleting their old edits."""
+        genesis, metrics = self.genesis, self._metrics
         records = [genesis, *(one.record for one in found.core.certified)]
         self.documents = MemberDocuments(
-            path=directory.documents_path, genesis=genesis, records=records, me=self.me,
-            signer=signer, verifier=found.verifier, gate=self._gate, metrics=metrics,
-        )  # fmt: skip
+            path=self._directory.documents_path,
+            genesis=genesis,
+            records=records,
+            me=self.me,
+            signer=signer,
+            verifier=found.verifier,
+            gate=self._gate,
+            metrics=metrics,
+        )
         self.frontier_voter = FrontierVoter(
-            self.documents, self._key_store, genesis.hash(), lambda: self.signer, self._submit,
-            metrics,
-        )  # fmt: skip
-        keys = (signer, directory.certificate_fingerprint)
-        self.mesh = Mesh(
-            genesis.hash(), self.record, keys, found.verifier, self._receive, metrics,
             self.documents,
-        )  # fmt: skip
+            self._key_store,
+            genesis.hash(),
+            lambda: self.signer,
+            self._submit,
+            metrics,
+        )
+
+    def _set_up_network(
+        self, found: Recovered, signer: Signer, features: frozenset[Feature]
+    ) -> None:
+        """Create the connections to the peers, and the agent that measures them."""
+        genesis, metrics = self.genesis, self._metrics
+        keys = (signer, self._directory.certificate_fingerprint)
+        self.mesh = Mesh(
+            genesis.hash(),
+            self.record,
+            keys,
+            found.verifier,
+            self._receive,
+            metrics,
+            self.documents,
+        )
         self.mesh.know(found.core.peers)
         self.mesh.enter(signer, self.record)  # of all whom ended epochs named, who is a member
         self.documents.wakes(self.mesh.dialer)
         self.documents.ask(self._key_store)
         self.modes = ModeAgent(
-            genesis, lambda: self.signer, found.verifier, self.engine, store, self.mesh,
-            metrics, features,
-        )  # fmt: skip
+            genesis,
+            lambda: self.signer,
+            found.verifier,
+            self.engine,
+            self.store,
+            self.mesh,
+            metrics,
+            features,
+        )
 
     async def start(self, listen: Address) -> None:
         """Listen for peers. Raises OSError when the address can not be bound."""
@@ -263,9 +309,12 @@ class RunningReplica:
         Raises DiskFailure.
         """
         refusal = key_refusal(
-            request, (self.genesis, self.record), self.me,
-            settling=self.signer is not self._directory.signer, mute=self.mute,
-        )  # fmt: skip
+            request,
+            (self.genesis, self.record),
+            self.me,
+            settling=self.signer is not self._directory.signer,
+            mute=self.mute,
+        )
         if refusal is not None:
             return refusal
         following = self._directory.make_next_key()
@@ -303,9 +352,12 @@ class RunningReplica:
         leader = record.members[record.leader].name
         barred = [record.members[m].name for m in record.barred]
         self._report(
-            "epoch-entered", number=record.epoch, start=record.start_index, leader=leader,
+            "epoch-entered",
+            number=record.epoch,
+            start=record.start_index,
+            leader=leader,
             barred=barred,
-        )  # fmt: skip
+        )
 
     async def hand_over(self) -> None:
         """Give up the primary role if it is mine, for HAND_OVER_S_MAX at most."""

@@ -79,9 +79,14 @@ def compare(case: Case, seed: int) -> Compared:
 
 
 def simulated_ms(
-    protocol: Protocol, delay_ms: Matrix, client_ms: Sequence[float], *,
-    sync_ms: int, jitter: float = JITTER, seed: int = 1,
-) -> float:  # fmt: skip
+    protocol: Protocol,
+    delay_ms: Matrix,
+    client_ms: Sequence[float],
+    *,
+    sync_ms: int,
+    jitter: float = JITTER,
+    seed: int = 1,
+) -> float:
     """The median latency of the real engine over these links. Member 0 leads.
 
     One-way delays are rounded to milliseconds. Clusters with 1, 3 or 5 members use Crash trust.

@@ -98,11 +98,15 @@ class Cluster:
         self._genesis = _genesis(self._signers, self._client.public_key, protocol)
         self._replicas = [
             Replica(
-                genesis=self._genesis, me=i, signer=signer, verifier=self._verifiers[i],
-                records=[], draw=lambda bound: bound // 2,
+                genesis=self._genesis,
+                me=i,
+                signer=signer,
+                verifier=self._verifiers[i],
+                records=[],
+                draw=lambda bound: bound // 2,
             )
             for i, signer in enumerate(self._signers)
-        ]  # fmt: skip
+        ]
         self._inbox: list[tuple[int, int, PeerMessage]] = []
         self._sequence = 0
         self._done: Counter[str] = Counter()
@@ -209,8 +213,13 @@ def rows() -> dict[tuple[int, str, Protocol], Cost]:
 
 def table(found: dict[tuple[int, str, Protocol], Cost]) -> str:
     """Format the results of PBFT and Raft side by side."""
-    names = {"messages": "messages", "signed": "signatures made", "checked": "signatures checked",
-             "records": "records written", "syncs": "disk syncs"}  # fmt: skip
+    names = {
+        "messages": "messages",
+        "signed": "signatures made",
+        "checked": "signatures checked",
+        "records": "records written",
+        "syncs": "disk syncs",
+    }
     lines = [
         f"| replicas | writes | {' | '.join(names.values())} |",
         f"|---|---|{'---|' * len(names)}",

@@ -85,9 +85,16 @@ class Placing(_PlacementSimulation):
     """
 
     def __init__(
-        self, protocol: Protocol, sites: Sequence[str], *, client: str, operations: int,
-        think_ms: int, idle: frozenset[int] = frozenset(), wait_ms: int = 60_000,
-    ) -> None:  # fmt: skip
+        self,
+        protocol: Protocol,
+        sites: Sequence[str],
+        *,
+        client: str,
+        operations: int,
+        think_ms: int,
+        idle: frozenset[int] = frozenset(),
+        wait_ms: int = 60_000,
+    ) -> None:
         self._sites = sites
         self._idle = idle
         calm = replace(

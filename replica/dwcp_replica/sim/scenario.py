@@ -172,9 +172,21 @@ class Alarmed(_Timed):
 
 
 Fault = (
-    Crash | Stop | Cut | Slow | Hang | Full | Lose | Rot | Amnesia
-    | Refresh | Replace | Resize | Switch | Alarmed
-)  # fmt: skip
+    Crash
+    | Stop
+    | Cut
+    | Slow
+    | Hang
+    | Full
+    | Lose
+    | Rot
+    | Amnesia
+    | Refresh
+    | Replace
+    | Resize
+    | Switch
+    | Alarmed
+)
 EPOCHS_EVERY: Final = 0.4
 """The share of runs in which epochs are ended on purpose."""
 HANGS_EVERY: Final = 0.2

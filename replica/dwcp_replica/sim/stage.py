@@ -136,9 +136,7 @@ class Stage:
         effect = self.engines.step(
             self.cluster.start[at], self.engines.cause(self.cluster.members[at], cause)
         )
-        self.cluster.start = (
-            *self.cluster.start[:at], effect.state, *self.cluster.start[at + 1 :]
-        )  # fmt: skip
+        self.cluster.start = (*self.cluster.start[:at], effect.state, *self.cluster.start[at + 1 :])
         return effect.sent
 
     def sent(self, kind: type[PeerMessage], to: int) -> list[int]:

@@ -265,9 +265,13 @@ class ModeTable:
     def _decision(self) -> Decision:
         state = self.state
         return Decision(
-            state.mode, state.forced, self._policy.pinned, state.asked, state.asked_since_ms,
+            state.mode,
+            state.forced,
+            self._policy.pinned,
+            state.asked,
+            state.asked_since_ms,
             state.switched_ms,
-        )  # fmt: skip
+        )
 
     def _remember(self, decision: Decision) -> None:
         self.state = msgspec.structs.replace(

@@ -131,9 +131,12 @@ def restore_service(subject: Subject) -> Object:
 
 
 def _pod(
-    metadata: Object, arguments: list[str], volumes: list[Object], mounts: list[Any],
+    metadata: Object,
+    arguments: list[str],
+    volumes: list[Object],
+    mounts: list[Any],
     settings: PodSettings,
-) -> Object:  # fmt: skip
+) -> Object:
     """A Pod that runs the command line, without any rights."""
     image = {"image": settings.image}
     if settings.pull_policy is not None:

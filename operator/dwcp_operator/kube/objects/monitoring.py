@@ -104,38 +104,62 @@ def _alerts(subject: Subject) -> Iterator[Object]:
     pod = "{{ $labels.pod }}"
     if not subject.cluster.spec.hibernate:
         yield _alert(
-            "DWCPNoQuorum", f"{votes} < {need}", "1m", "critical",
+            "DWCPNoQuorum",
+            f"{votes} < {need}",
+            "1m",
+            "critical",
             f"{where} accepts no writes: fewer than {need} of {n} members vote.",
-        )  # fmt: skip
+        )
         yield _alert(
-            "DWCPQuorumAtRisk", f"{votes} == {need}", "10m", "warning",
+            "DWCPQuorumAtRisk",
+            f"{votes} == {need}",
+            "10m",
+            "warning",
             f"{where} stops accepting writes if one more member fails.",
-        )  # fmt: skip
+        )
     yield _alert(
-        "DWCPByzantineEvidence", f"sum(dwcp_byzantine_evidence_total{{{labels}}}) > 0", "0m",
-        "critical", f"{where}: a member has lied, and the others can prove it.",
-    )  # fmt: skip
+        "DWCPByzantineEvidence",
+        f"sum(dwcp_byzantine_evidence_total{{{labels}}}) > 0",
+        "0m",
+        "critical",
+        f"{where}: a member has lied, and the others can prove it.",
+    )
     yield _alert(
-        "DWCPStateDiverged", f"max by (pod) (dwcp_state_diverged{{{labels}}}) > 0", "0m",
-        "critical", f"{where}: the data of {pod} differs from that of the other members.",
-    )  # fmt: skip
+        "DWCPStateDiverged",
+        f"max by (pod) (dwcp_state_diverged{{{labels}}}) > 0",
+        "0m",
+        "critical",
+        f"{where}: the data of {pod} differs from that of the other members.",
+    )
     yield _alert(
-        "DWCPMemberMuted", f"max by (pod) (dwcp_muted{{{labels}}}) > 0", "0m", "warning",
+        "DWCPMemberMuted",
+        f"max by (pod) (dwcp_muted{{{labels}}}) > 0",
+        "0m",
+        "warning",
         f"{where}: {pod} has lost part of its log, and does not vote.",
-    )  # fmt: skip
+    )
     ill = f"dwcp_ready{{{labels}}} - dwcp_healthy{{{labels}}}"
     yield _alert(
-        "DWCPMemberIll", f"max by (pod) ({ill}) > 0", "2m", "warning",
+        "DWCPMemberIll",
+        f"max by (pod) ({ill}) > 0",
+        "2m",
+        "warning",
         f"{where}: {pod} votes, but commits nothing.",
-    )  # fmt: skip
+    )
     yield _alert(
-        "DWCPDiskFull", f"max by (pod) (dwcp_disk_full{{{labels}}}) > 0", "0m", "critical",
+        "DWCPDiskFull",
+        f"max by (pod) (dwcp_disk_full{{{labels}}}) > 0",
+        "0m",
+        "critical",
         f"{where}: the disk of {pod} is full.",
-    )  # fmt: skip
+    )
     yield _alert(
-        "DWCPViewChanges", f"max(increase(dwcp_view_changes_total{{{labels}}}[15m])) > 10", "0m",
-        "warning", f"{where} has changed its leader more than 10 times in 15 minutes.",
-    )  # fmt: skip
+        "DWCPViewChanges",
+        f"max(increase(dwcp_view_changes_total{{{labels}}}[15m])) > 10",
+        "0m",
+        "warning",
+        f"{where} has changed its leader more than 10 times in 15 minutes.",
+    )
 
 
 def _alert(name: str, expression: str, lasting: str, severity: str, summary: str) -> Object:

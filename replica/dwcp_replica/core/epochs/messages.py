@@ -65,9 +65,27 @@ def _first(message: Any) -> int:
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(
         (
-            ViewChange, Status, Fetch, Panic, Seal, SlotProposal, SlotVote, SlotChange, FetchValue,
-            Ready, SwitchRequest, AdminSwitch, ClientsOrder, SettingsOrder, FetchCheckpoint, Append,
-            Appended, VoteRequest, PreVote, Vote, Transfer,
+            ViewChange,
+            Status,
+            Fetch,
+            Panic,
+            Seal,
+            SlotProposal,
+            SlotVote,
+            SlotChange,
+            FetchValue,
+            Ready,
+            SwitchRequest,
+            AdminSwitch,
+            ClientsOrder,
+            SettingsOrder,
+            FetchCheckpoint,
+            Append,
+            Appended,
+            VoteRequest,
+            PreVote,
+            Vote,
+            Transfer,
         ),
         _field,
     ),
@@ -79,7 +97,7 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     Entries: lambda message: int(message.certificate.header.epoch),
     SlotValue: lambda message: int(message.record.epoch) - 1,
     Panics: lambda message: int(message.panics[0].epoch) if message.panics else -1,
-}  # fmt: skip
+}
 
 
 def epoch_of(message: PeerMessage) -> int | None:

@@ -39,9 +39,13 @@ NOBODY: Final = -1
 
 
 def first_core(
-    past: PastEpochs, me: int | None, keys: tuple[Signer, Verifier], muteness: Muteness,
-    state: StateTree | None, draw: Draw | None,
-) -> Core:  # fmt: skip
+    past: PastEpochs,
+    me: int | None,
+    keys: tuple[Signer, Verifier],
+    muteness: Muteness,
+    state: StateTree | None,
+    draw: Draw | None,
+) -> Core:
     """Create the core of the first epoch."""
     mute = OUTSIDER if me is None else _mute(keys[0], muteness)
     return Core(past.record, NOBODY if me is None else me, *keys, mute, state=state, draw=draw)
@@ -103,9 +107,15 @@ def succeed(
         mute = None
     number = NOBODY if me is None else me
     new = Core(
-        past.chain.genesis, number, signer, core.membership.verifier, mute,
-        state=core.state if core.shows_state else None, record=record, draw=core.raft.draw,
-    )  # fmt: skip
+        past.chain.genesis,
+        number,
+        signer,
+        core.membership.verifier,
+        mute,
+        state=core.state if core.shows_state else None,
+        record=record,
+        draw=core.raft.draw,
+    )
     _carry(core, new)
     new.emit(EpochEntered(certified, me))
     if found_voice:
