@@ -118,7 +118,7 @@ async def _create(
     permit: bytes,
     directory: Path,
     timeout_s: float,
-) -> fetch_backup.Taken:
+) -> fetch_backup.VerifiedBackup:
     """From whichever member shows one that holds. Raises NotTakenError with all that was said."""
     path = directory / fetch_backup.file_name(genesis.cluster)
     ends_s, trust = time.monotonic() + timeout_s, trust_in(data_dir)
@@ -173,7 +173,7 @@ def serve(file: Path, genesis: bytes, listen: str) -> None:
     web.run_app(app, host=host, port=int(port), print=None, access_log=None)
 
 
-def _checked(file: Path, genesis: bytes) -> fetch_backup.Taken:
+def _checked(file: Path, genesis: bytes) -> fetch_backup.VerifiedBackup:
     try:
         return fetch_backup.check(file, genesis)
     except fetch_backup.NotTakenError as error:

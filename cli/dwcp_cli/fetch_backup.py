@@ -36,7 +36,7 @@ class NotTakenError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class VerifiedBackup:
     """A backup that was checked. `revision` is that of the keys, `records` of the state."""
 
     path: Path
@@ -65,7 +65,7 @@ def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
     return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 
 
-def check(path: Path, genesis: bytes) -> Taken:
+def check(path: Path, genesis: bytes) -> VerifiedBackup:
     """Check a whole backup of the cluster whose genesis has this hash.
 
     Raises NotTakenError with what is wrong.
@@ -87,7 +87,7 @@ def check(path: Path, genesis: bytes) -> Taken:
             f"{path} is of the cluster with genesis {found.origin.genesis.hex()}, "
             f"not of {genesis.hex()}"
         )
-    return Taken(path, found.origin, found.revision, found.count, size_bytes)
+    return VerifiedBackup(path, found.origin, found.revision, found.count, size_bytes)
 
 
 async def take(
@@ -97,7 +97,7 @@ async def take(
     permit: bytes,
     path: Path,
     trust: Trust = pinned,
-) -> Taken:
+) -> VerifiedBackup:
     """Take a backup from one member into a file, checked and synced. Raises NotTakenError."""
     making = path.with_name(path.name + ".tmp")
     try:
@@ -108,7 +108,7 @@ async def take(
         raise NotTakenError(f"{path} can not be written: {error.strerror}") from None
     finally:
         making.unlink(missing_ok=True)
-    return Taken(path, taken.origin, taken.revision, taken.records, taken.size_bytes)
+    return VerifiedBackup(path, taken.origin, taken.revision, taken.records, taken.size_bytes)
 
 
 async def _download(

@@ -40,7 +40,7 @@ class Left:
 
     members: tuple[str, ...]
     gone: tuple[str, ...]
-    best: fetch_backup.Taken
+    best: fetch_backup.VerifiedBackup
 
     def loss(self) -> str:
         """What may be lost, in one sentence."""
@@ -114,12 +114,12 @@ async def _survivors(
     Raises NotTakenError, also when a quorum answers.
     """
     permit = fetch_backup.make_permit(genesis, admin)
-    best: fetch_backup.Taken | None = None
+    best: fetch_backup.VerifiedBackup | None = None
     said, present = [], []
     async with aiohttp.ClientSession() as http:
         chain = await follow(http, genesis, known)
 
-        async def take(member: Member) -> tuple[str, fetch_backup.Taken | str]:
+        async def take(member: Member) -> tuple[str, fetch_backup.VerifiedBackup | str]:
             path = directory / f"{member.name}{fetch_backup.SUFFIX}"
             try:
                 return member.name, await fetch_backup.take(http, genesis, member, permit, path)
@@ -141,7 +141,9 @@ async def _survivors(
     return Left(tuple(present), gone, best)
 
 
-def _further(best: fetch_backup.Taken | None, taken: fetch_backup.Taken) -> fetch_backup.Taken:
+def _further(
+    best: fetch_backup.VerifiedBackup | None, taken: fetch_backup.VerifiedBackup
+) -> fetch_backup.VerifiedBackup:
     """The one of two that goes further; the other's file is removed."""
     if best is None:
         return taken
@@ -150,7 +152,9 @@ def _further(best: fetch_backup.Taken | None, taken: fetch_backup.Taken) -> fetc
     return better
 
 
-def _refuse_quorum(chain: RecordChain, present: list[str], best: fetch_backup.Taken) -> None:
+def _refuse_quorum(
+    chain: RecordChain, present: list[str], best: fetch_backup.VerifiedBackup
+) -> None:
     record = chain.current
     n = len(record.members)
     if len(present) >= quorum(n, record.trust):

@@ -71,19 +71,19 @@ def sim(
     began_s = time.monotonic()
     first = secrets.randbits(32) if seed is None else seed
     n = int(replicas) if replicas else None
-    lives: list[Report] = []
-    for life in range(first, first + count):
-        scenario = _restricted(derive(life, n, operations, protocol), faults, liars)
+    runs: list[Report] = []
+    for run_seed in range(first, first + count):
+        scenario = _restricted(derive(run_seed, n, operations, protocol), faults, liars)
         scenario = calmed(scenario) if calm else scenario
         click.echo(f"replay: {replay(scenario, n, protocol)}  # at {commit()}", err=True)
         result = attempt(scenario)
         if isinstance(result, str):
             _fail(scenario, result, n, protocol, shrink=shrink)
             sys.exit(1)
-        lives.append(result)
+        runs.append(result)
         click.echo(json.dumps(asdict(result)) if output == "json" else _line(result))
     if count > 1:
-        summary = _summary(lives) | {"seconds": round(time.monotonic() - began_s, 1)}
+        summary = _summary(runs) | {"seconds": round(time.monotonic() - began_s, 1)}
         click.echo(json.dumps(summary) if output == "json" else _sentence(summary))
 
 
@@ -140,15 +140,15 @@ def _line(report: Report) -> str:
     )
 
 
-def _summary(lives: list[Report]) -> dict[str, object]:
+def _summary(runs: list[Report]) -> dict[str, object]:
     return {
-        "runs": len(lives),
+        "runs": len(runs),
         "violations": 0,
-        "with_view_changes": sum(life.views > 1 for life in lives),
-        "with_crashes": sum(life.crashes > 0 for life in lives),
-        "with_liars": sum(bool(life.liars) for life in lives),
-        "entries_final": sum(life.executed for life in lives),
-        "steps": sum(life.steps for life in lives),
+        "with_view_changes": sum(one.views > 1 for one in runs),
+        "with_crashes": sum(one.crashes > 0 for one in runs),
+        "with_liars": sum(bool(one.liars) for one in runs),
+        "entries_final": sum(one.executed for one in runs),
+        "steps": sum(one.steps for one in runs),
         "commit": commit(),
     }
 
@@ -195,8 +195,8 @@ def campaign(
         click.echo(f"seed {found.seed}: {found.what}", err=True)
         click.echo(f"replay: {found.replay}", err=True)
 
-    def enough(lives: int) -> bool:
-        return lives > 0 and time.monotonic() - began_s >= seconds
+    def enough(runs: int) -> bool:
+        return runs > 0 and time.monotonic() - began_s >= seconds
 
     summary = run(first, enough, failed, n, operations, protocol, brief=short)
     spent_s = time.monotonic() - began_s
@@ -210,8 +210,8 @@ def campaign(
     else:
         rare = shown.pop("by_event")
         click.echo(_sentence(shown))
-        for name, lives in sorted(rare.items(), key=lambda found: found[1]):
-            click.echo(f"{lives:7,} runs: {name}")
+        for name, runs in sorted(rare.items(), key=lambda found: found[1]):
+            click.echo(f"{runs:7,} runs: {name}")
     if write is not None:
         write.write_text(write_summary(write.read_text(), summary, spent_s, begun_at))
     is_complete = not (short or n or protocol) and summary.runs >= LIVES_MIN

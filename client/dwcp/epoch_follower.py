@@ -33,7 +33,7 @@ def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
     )
 
 
-class Questions:
+class RecordRequests:
     """Whom to ask for records: every member that owes no answer. Pure; simulated clients use it."""
 
     def __init__(self, checker: ReplyChecker) -> None:
@@ -68,7 +68,7 @@ class EpochFollower:
         self._learn = learn
         self._doubts = False
         self._wake = asyncio.Event()
-        self._questions = Questions(checker)
+        self._questions = RecordRequests(checker)
 
     def heard_of(self, epoch: int) -> None:
         """Somebody spoke of an epoch that may be new."""

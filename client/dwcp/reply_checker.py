@@ -457,7 +457,7 @@ class Collector:
         return next(r.message for r in self._rejected.values() if r.reason == reason)
 
 
-class History:
+class SettledRequests:
     """The collectors of settled requests, kept for a while so that late lies are still named.
 
     Bounded by requests and by the bytes of the replies that were held when one was added.

@@ -47,11 +47,11 @@ from dwcp.reply_checker import (
     ANSWER_DROPPED,
     Answer,
     Collector,
-    History,
     Lie,
     Rejection,
     ReplicaMessage,
     ReplyChecker,
+    SettledRequests,
     results_of,
 )
 from dwcp.request_pacer import RequestPacer
@@ -124,7 +124,7 @@ class SessionCore:
         self._pacer = RequestPacer(self.limits.apart_ms)
         self._asked = -1
         """The primary that got the newest envelope first."""
-        self._history = History()
+        self._history = SettledRequests()
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
 

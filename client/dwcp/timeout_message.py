@@ -9,7 +9,7 @@ from dwcp.outcomes import Progress
 from dwcp.wire.records import Member
 
 
-class Reach(Protocol):
+class ConnectionState(Protocol):
     """A connection to a member, as far as it is told of here."""
 
     member: int
@@ -18,7 +18,10 @@ class Reach(Protocol):
 
 
 def what_is_missing(
-    names: Sequence[Member], progress: Progress, connections: Iterable[Reach], deadline_ms: int
+    names: Sequence[Member],
+    progress: Progress,
+    connections: Iterable[ConnectionState],
+    deadline_ms: int,
 ) -> str:
     """How far a request has come, in words; members are told by name."""
     parts = [f"no answer within {deadline_ms / 1000:g} s"]

@@ -26,7 +26,7 @@ from dwcp_replica.node.config import (
     NodeConfig,
 )
 from dwcp_replica.node.hooks import HookMaker
-from dwcp_replica.node.log import LogFormat, configure
+from dwcp_replica.node.json_log import LogFormat, configure
 from dwcp_replica.node.machines import MachineNameError, load_machine
 from dwcp_replica.node.process import ReplicaProcess
 

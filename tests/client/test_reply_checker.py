@@ -15,8 +15,8 @@ from dwcp.reply_checker import (
     ANSWER_DROPPED,
     MIXED,
     Collector,
-    History,
     ReplicaMessage,
+    SettledRequests,
     content_of,
     contradict,
 )
@@ -282,7 +282,7 @@ def test_busy_counts_from_f_plus_one_and_liars_do_not_lengthen_it() -> None:
 
 def test_history_is_bounded_by_number_and_bytes() -> None:
     members = Members()
-    history = History(requests_max=3, bytes_max=10_000)
+    history = SettledRequests(requests_max=3, bytes_max=10_000)
     requests = [digest("r", bytes((i,))) for i in range(6)]
     for request in requests[:4]:
         history.add(Collector(members.checker, request, bytes(64)))

@@ -44,7 +44,6 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
 )
 from dwcp.wire.epochs import Records
-from dwcp.wire.keys import NextKey, request_key
 from dwcp.wire.operations import (
     OpenSession,
     Operation,
@@ -70,6 +69,7 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
+from dwcp.wire.rekey import NextKey, request_key
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature, NodeConfig

@@ -35,7 +35,6 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
 )
 from dwcp.wire.hello import ClientHello, ServerHello, client_hello
-from dwcp.wire.keys import KeyRequest, NextKey, request_key, show_key, shown_fault
 from dwcp.wire.operations import (
     CompactionRequest,
     Compare,
@@ -56,6 +55,7 @@ from dwcp.wire.records import (
     genesis_signing_bytes,
     scope_of,
 )
+from dwcp.wire.rekey import KeyRequest, NextKey, request_key, show_key, shown_fault
 from dwcp.wire.status import StatusView
 from dwcp.wire.watch import LAST, Page, Pull, WatchEvent, encode_events
 from dwcp_operator.cluster.probe import Answer, Probe, ProbeError, checked_genesis
@@ -66,7 +66,7 @@ from dwcp_replica.core.effects import MessageRefused, Received
 from dwcp_replica.durable import DataDirectory
 from dwcp_replica.net import hello as peer_hello
 from dwcp_replica.node.config import Address, NodeConfig
-from dwcp_replica.node.genesis import GenesisKeeper
+from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.read_queue import read_query
 from dwcp_replica.node.rekey import key_refusal
 from dwcp_replica.node.running_replica import RunningReplica
@@ -524,7 +524,7 @@ def bootstrap(path: Path) -> list[Target]:
     directory = DataDirectory.open(path, name="test-0", cluster="test")
     nowhere = Address("127.0.0.1", 0)
     config = NodeConfig(path, "test-0", "test", "default", nowhere, nowhere, TOKEN)
-    keeper = GenesisKeeper(config, directory)
+    keeper = MemberGenesis(config, directory)
     me = msgspec.structs.replace(
         MEMBERS.genesis.members[0],
         identity=directory.signer.public_key,

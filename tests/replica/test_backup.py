@@ -88,10 +88,10 @@ def taken(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes, Signe
     return asyncio.run(run())
 
 
-Taken = tuple[bytes, bytes, SignedGenesis]
+VerifiedBackup = tuple[bytes, bytes, SignedGenesis]
 
 
-def test_a_backup_proves_everything_that_was_acknowledged(taken: Taken) -> None:
+def test_a_backup_proves_everything_that_was_acknowledged(taken: VerifiedBackup) -> None:
     young, old, genesis = taken
     for data, revision, has_checkpoint in ((young, 4, False), (old, 26, True)):
         parts = list(parts_of([data]))
@@ -104,7 +104,7 @@ def test_a_backup_proves_everything_that_was_acknowledged(taken: Taken) -> None:
         assert (found.count > 0) == has_checkpoint
 
 
-def test_pieces_may_have_any_size(taken: Taken) -> None:
+def test_pieces_may_have_any_size(taken: VerifiedBackup) -> None:
     pieces = (taken[1][at : at + 7] for at in range(0, len(taken[1]), 7))
     assert list(parts_of(pieces)) == list(parts_of([taken[1]]))
 
@@ -168,13 +168,13 @@ def _no_entries(part: BackupPart) -> BackupPart | None:
     ids=lambda v: v.__name__ if callable(v) else "",
 )
 def test_what_a_backup_does_not_prove_is_refused(
-    taken: Taken, change: Callable[[BackupPart], BackupPart | None], sentence: str
+    taken: VerifiedBackup, change: Callable[[BackupPart], BackupPart | None], sentence: str
 ) -> None:
     with pytest.raises(BackupFaultError, match=sentence):
         imported(changed(taken[1], change))
 
 
-def test_every_bit_counts(taken: Taken) -> None:
+def test_every_bit_counts(taken: VerifiedBackup) -> None:
     """A flipped bit anywhere is found, or changes nothing of what is proved."""
     data = taken[1]
     for at in range(0, len(data), max(1, len(data) // 60)):
@@ -187,7 +187,7 @@ def test_every_bit_counts(taken: Taken) -> None:
         assert found.origin == imported(data).origin
 
 
-def test_a_cut_backup_is_told_from_a_whole_one(taken: Taken) -> None:
+def test_a_cut_backup_is_told_from_a_whole_one(taken: VerifiedBackup) -> None:
     for cut in (0, 3, 100, len(taken[1]) - 1):
         with pytest.raises(BackupDamagedError, match="cut short"):
             list(parts_of([taken[1][:cut]]))
@@ -203,7 +203,9 @@ def from_backup(directory: Path, source: Path, origin: Origin) -> Tasks:
 
 
 @in_loop
-async def test_a_new_cluster_begins_from_a_backup_and_goes_on(taken: Taken, tmp_path: Path) -> None:
+async def test_a_new_cluster_begins_from_a_backup_and_goes_on(
+    taken: VerifiedBackup, tmp_path: Path
+) -> None:
     source = tmp_path / "old.dwcpbackup"
     source.write_bytes(taken[1])
     origin = imported(taken[1]).origin
@@ -231,7 +233,7 @@ async def test_a_new_cluster_begins_from_a_backup_and_goes_on(taken: Taken, tmp_
 
 @in_loop
 async def test_another_backup_than_the_genesis_names_is_not_taken(
-    taken: Taken, tmp_path: Path
+    taken: VerifiedBackup, tmp_path: Path
 ) -> None:
     source = tmp_path / "young.dwcpbackup"
     source.write_bytes(taken[0])
@@ -278,7 +280,9 @@ async def test_without_a_permit_of_the_admin_nothing_is_shown(tmp_path: Path) ->
 
 
 @in_loop
-async def test_a_genesis_that_hides_its_origin_is_refused(taken: Taken, tmp_path: Path) -> None:
+async def test_a_genesis_that_hides_its_origin_is_refused(
+    taken: VerifiedBackup, tmp_path: Path
+) -> None:
     async with Tasks(tmp_path) as cluster:
         http, operator = cluster.http, cluster.operator
         for place in cluster.places:

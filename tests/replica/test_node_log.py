@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from dwcp_replica.__main__ import on_loop_error
-from dwcp_replica.node.log import JsonFormatter, TextFormatter
+from dwcp_replica.node.json_log import JsonFormatter, TextFormatter
 
 
 def _record(**extra: object) -> logging.LogRecord:

@@ -3,7 +3,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry, Histogram
 
 from dwcp_replica.core.effects import Ready
-from dwcp_replica.node.phases import PhaseClock
+from dwcp_replica.node.phase_timer import PhaseClock
 from replica.core.conversation import Conversation
 
 

@@ -19,7 +19,7 @@ from dwcp_replica.core.replica import Replica
 from dwcp_replica.node.signatures import (
     INLINE_CHECKS_MAX,
     Check,
-    Questions,
+    SignatureFinder,
     SignatureGate,
 )
 from replica.waiting import in_loop
@@ -51,7 +51,7 @@ def _genesis() -> EpochRecord:
 
 
 GENESIS = _genesis()
-QUESTIONS = Questions(GENESIS, GENESIS)
+QUESTIONS = SignatureFinder(GENESIS, GENESIS)
 
 
 def _envelope(number: int) -> Envelope:

@@ -13,7 +13,7 @@ from dwcp_replica.core.background import PARTS, PAUSE_S_FIRST, PAUSE_S_MAX, Rest
 from dwcp_replica.durable import DiskFailure
 from dwcp_replica.net.links import LinkWatch
 from dwcp_replica.node import supervisor as supervising
-from dwcp_replica.node.supervisor import Supervisor
+from dwcp_replica.node.supervisor import TaskSupervisor
 from replica.harness import Tasks
 from replica.waiting import in_loop, until
 
@@ -72,7 +72,7 @@ async def test_a_vital_part_and_a_failed_disk_end_the_process() -> None:
     for part, error in (("engine", ValueError("wrong")), ("documents", DiskFailure("worn out"))):
         with pytest.raises(ExceptionGroup) as raised:
             async with asyncio.TaskGroup() as group:
-                Supervisor(failures()).start(group, part, lambda error=error: fail(error))
+                TaskSupervisor(failures()).start(group, part, lambda error=error: fail(error))
         assert raised.value.exceptions == (error,)
 
 

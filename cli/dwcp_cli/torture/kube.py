@@ -84,7 +84,7 @@ class KubeCluster:
             return always
         return [*always, Fault("protocol switched", 4, Hits.NOBODY, self._switch)]
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
     async def start(self) -> None:
         """See schedule.Cluster."""

@@ -290,7 +290,7 @@ class Ledger:
 # --- watches ---------------------------------------------------------------------------------
 
 
-class Watching:
+class RoundWatch:
     """One watch of all rounds, from the next revision on. `events` are those of this round."""
 
     def __init__(self, client: Client, revision: int, progress: Progress) -> None:
@@ -350,7 +350,7 @@ class Load:
         self._say = say
         self._progress = Progress(say)
         self._stop = asyncio.Event()
-        self._watches: list[Watching] = []
+        self._watches: list[RoundWatch] = []
 
     def stop(self) -> None:
         """Ask for the last checks."""
@@ -359,7 +359,7 @@ class Load:
     async def run(self) -> None:
         """Work, check and report. Broken promises are raised in an ExceptionGroup."""
         revision = (await self._clients[0].store_status()).header.revision
-        self._watches = [Watching(client, revision, self._progress) for client in self._clients]
+        self._watches = [RoundWatch(client, revision, self._progress) for client in self._clients]
         ledgers = [Ledger(c, str(n), self._progress) for n, c in enumerate(self._clients)]
         self._say(Report(ready=True))
         async with asyncio.TaskGroup() as group:

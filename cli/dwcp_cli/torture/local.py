@@ -76,7 +76,7 @@ class LocalCluster:
             Fault("protocol switched", 4, Hits.NOBODY, self._switch),
         ]
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
     async def start(self) -> None:
         """See schedule.Cluster."""

@@ -29,10 +29,10 @@ from dwcp.crdt.conflicts import (
     settle,
 )
 from dwcp.crdt.document import Authors, Document, Received, Refused, Rules
+from dwcp.crdt.document_state import BadEdit
 from dwcp.crdt.history import Resolutions, show
 from dwcp.crdt.receipts import Outbox, OutboxFull, Voters, make_receipt
 from dwcp.crdt.resolver_check import Violation, check_resolver
-from dwcp.crdt.state import BadEdit
 from dwcp.crdt.store import Store, StoreFull, document_of
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue

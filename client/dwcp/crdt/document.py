@@ -17,12 +17,12 @@ from typing import Literal, Protocol
 import msgspec
 from msgspec import Struct
 
+from dwcp.crdt.document_state import BadEdit, State
 from dwcp.crdt.frontier import divide, follows
 from dwcp.crdt.graph import Graph, Links
 from dwcp.crdt.image import decode_image, encode_image
 from dwcp.crdt.objects import Object, Orders
 from dwcp.crdt.pending_operations import PendingOperations
-from dwcp.crdt.state import BadEdit, State
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
 from dwcp.wire.decoders import decoder_of

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from dwcp.crdt.document_state import State
 from dwcp.crdt.graph import Graph, Table
 from dwcp.crdt.objects import (
     Counter,
@@ -25,7 +26,6 @@ from dwcp.crdt.objects import (
     SetObject,
 )
 from dwcp.crdt.sequence import SequenceImage
-from dwcp.crdt.state import State
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents import Kind
 from dwcp.wire.signing import Count

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, cast
 
+from dwcp.crdt.document_state import BadEdit, State
 from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import Register, SequenceObject, SetObject
 from dwcp.crdt.sequence import ROOT_ELEMENT
-from dwcp.crdt.state import BadEdit, State
 from dwcp.crdt.values import Value, check_value, plain
 from dwcp.wire.documents import (
     MAX_DEPTH,

@@ -37,10 +37,10 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.exchanges import Exchanges
+from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import DocumentFile
 from dwcp.documents.frontiers import FrontierFollower
 from dwcp.documents.hooks import Hooks
-from dwcp.documents.images import ImageFetcher
 from dwcp.documents.log_route import LogWay
 from dwcp.documents.strategies import Followed
 from dwcp.wire.documents import Receipt, SyncMessage, encode_document

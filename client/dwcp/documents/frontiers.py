@@ -10,8 +10,8 @@ from typing import Protocol
 from dwcp import errors
 from dwcp.crdt import Document, Operation, Outbox, Store
 from dwcp.crdt.rebase import rebase
+from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.hooks import Hooks
-from dwcp.documents.images import ImageFetcher
 from dwcp.wire.frontiers import Frontier, image_digest
 
 

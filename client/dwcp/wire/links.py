@@ -27,7 +27,7 @@ RTT_US_MAX: Final = 3600 * 1_000_000
 PingNonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 
 
-class Told(Struct, frozen=True, array_like=True):
+class ReportedRoundTrip(Struct, frozen=True, array_like=True):
     """A reported round-trip time in microseconds, to the member with this identity key."""
 
     member: PublicKey
@@ -43,7 +43,7 @@ class Ping(Struct, frozen=True, array_like=True, tag="ping"):
 
     nonce: PingNonce
     probe: Annotated[bytes, Meta(max_length=PROBE_BYTES_MAX)] = b""
-    row: Annotated[tuple[Told, ...], Meta(max_length=ROW_MAX)] = ()
+    row: Annotated[tuple[ReportedRoundTrip, ...], Meta(max_length=ROW_MAX)] = ()
 
 
 class Pong(Struct, frozen=True, array_like=True, tag="pong"):

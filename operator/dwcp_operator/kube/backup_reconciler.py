@@ -19,7 +19,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
-from dwcp_operator.kube.keys import admin_of
+from dwcp_operator.kube.credentials import admin_of
 from dwcp_operator.kube.member_state import has_ended, is_going
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object

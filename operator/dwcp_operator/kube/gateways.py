@@ -9,8 +9,8 @@ from typing import Final
 
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
+from dwcp_operator.kube.credentials import given_secret
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.keys import given_secret
 from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Subject

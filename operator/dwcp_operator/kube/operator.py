@@ -15,7 +15,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
-from dwcp_operator.kube.definition import dropped
+from dwcp_operator.kube.crd_check import dropped
 from dwcp_operator.kube.dispatcher import Dispatcher
 from dwcp_operator.kube.elector import Elector, LeaseLostError
 from dwcp_operator.kube.events import Events

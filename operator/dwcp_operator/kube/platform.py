@@ -19,7 +19,7 @@ from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import TIMEOUT
-from dwcp_operator.kube import keys
+from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
@@ -321,11 +321,11 @@ class KubePlatform:
 
     def admin_key(self) -> Ed25519Signer:
         """Raises StoreError when it is missing."""
-        return keys.admin_key(self._found)
+        return credentials.admin_key(self._found)
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """Raises StoreError when they are missing or damaged."""
-        return keys.client_keys(self._found)
+        return credentials.client_keys(self._found)
 
     def token(self, name: str) -> bytes | None:
         """The member's one-time token, while it is kept."""
@@ -392,7 +392,9 @@ class KubePlatform:
         name = self._subject.tls_secret
         if name is None:
             return None
-        return keys.given_secret(self._found, name, "spec.tls", (AUTHORITY_FILE,))[AUTHORITY_FILE]
+        return credentials.given_secret(self._found, name, "spec.tls", (AUTHORITY_FILE,))[
+            AUTHORITY_FILE
+        ]
 
     # --- genesis ---------------------------------------------------------------------------------
 
@@ -421,7 +423,7 @@ class KubePlatform:
         shared = {**files, **({} if authority is None else {AUTHORITY_FILE: authority})}
         if len(shared.get(EPOCHS_FILE, b"")) > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
-        for name, key in reversed(keys.client_keys(found).items()):
+        for name, key in reversed(credentials.client_keys(found).items()):
             if name not in clients:
                 continue  # no epoch names it yet
             data = {**shared, CLIENT_KEY_FILE: secrets.key_text(key.signer.seed)}

@@ -39,7 +39,7 @@ class WatchEndedError(Exception):
     """kopf stopped watching by itself: this process would miss what happens."""
 
 
-class News:
+class EventFilter:
     """Which events say something new.
 
     A watch that begins anew lists all objects again, and a status that we write comes back as an
@@ -84,7 +84,7 @@ def settings() -> kopf.OperatorSettings:
 
 def registry(wakes: Wakes) -> kopf.OperatorRegistry:
     """What is watched: the resources, and the Pods and claims that bear a cluster's label."""
-    made, news = kopf.OperatorRegistry(), News()
+    made, news = kopf.OperatorRegistry(), EventFilter()
 
     @kopf.on.login(registry=made)
     def login(**arguments: Any) -> kopf.ConnectionInfo | None:

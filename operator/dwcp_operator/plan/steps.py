@@ -37,7 +37,7 @@ class Action(Step):
     __slots__ = ()
 
 
-class Report(Step):
+class ReportFault(Step):
     """A fault that nobody but a person can mend."""
 
     __slots__ = ()
@@ -159,7 +159,7 @@ class GrowVolume(Action):
 
 
 @dataclass(frozen=True, slots=True)
-class ReportRollFailed(Report):
+class ReportRollFailed(ReportFault):
     """A member did not come back with this revision: no other is taken down for it."""
 
     member: str
@@ -167,28 +167,28 @@ class ReportRollFailed(Report):
 
 
 @dataclass(frozen=True, slots=True)
-class ReportLostVolume(Report):
+class ReportLostVolume(ReportFault):
     """The volume of a member of the genesis is gone, and its key with it."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReportForeignVolume(Report):
+class ReportForeignVolume(ReportFault):
     """The member's volume holds another key or another cluster's genesis."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReportForeignGenesis(Report):
+class ReportForeignGenesis(ReportFault):
     """Members hold genesis records that differ, so that none can be taken over."""
 
     members: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class ReportStopped(Report):
+class ReportStopped(ReportFault):
     """The member stopped with an exit code that says not to start it again."""
 
     member: str

@@ -11,7 +11,7 @@ from dwcp_operator.status.event_reasons import EventReason
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Transition:
     """One event."""
 
     reason: EventReason
@@ -31,11 +31,11 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, Literal["Normal", "Warning
 }
 
 
-def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Told]:
+def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     """An Event for each thing that users care about, in the order in which to tell them."""
     yield from _members(before, after)
     if after.view is not None and (before is None or before.view != after.view):
-        yield Told(EventReason.VIEW_CHANGED, f"view {after.view}, primary {after.primary}")
+        yield Transition(EventReason.VIEW_CHANGED, f"view {after.view}, primary {after.primary}")
     yield from _modes(before, after)
     yield from _upgrade(before, after)
     old = {c.type: c for c in before.conditions} if before is not None else {}
@@ -45,38 +45,40 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
             yield told
 
 
-def _modes(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Told]:
+def _modes(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     decided, known = after.last_switch, None if before is None else before.last_switch
     if decided is not None and (known is None or known.index < decided.index):
-        yield Told(EventReason.MODE_DECIDED, decided.sentence())
+        yield Transition(EventReason.MODE_DECIDED, decided.sentence())
     was = None if before is None else before.mode
     if was is not None and after.mode is not None and was != after.mode:
-        yield Told(EventReason.MODE_SWITCHED, f"{after.mode} runs now, in epoch {after.epoch}")
+        yield Transition(
+            EventReason.MODE_SWITCHED, f"{after.mode} runs now, in epoch {after.epoch}"
+        )
 
 
-def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Told]:
+def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     known = before.upgrade if before is not None else None
     failed = after.upgrade.failed if after.upgrade is not None else None
     if failed is not None and (known is None or known.failed != failed):
         note = f"revision {failed} is given up: the members go back to what they last ran together"
-        yield Told(EventReason.ROLLED_BACK, note, "Warning")
+        yield Transition(EventReason.ROLLED_BACK, note, "Warning")
 
 
-def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Told]:
+def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     was = {m.name: m.ready for m in before.members} if before is not None else {}
     suspected = {m.name: m.suspicion for m in before.members} if before is not None else {}
     for member in after.members:
         if member.suspicion is not None and suspected.get(member.name) != member.suspicion:
             note = f"{member.name} is suspected by f+1 members: {member.suspicion}"
-            yield Told(EventReason.MEMBER_SUSPECTED, note, "Warning")
+            yield Transition(EventReason.MEMBER_SUSPECTED, note, "Warning")
     for member in after.members:
         if member.ready == was.get(member.name, False):
             continue
         if member.ready:
-            yield Told(EventReason.MEMBER_READY, f"{member.name} votes")
+            yield Transition(EventReason.MEMBER_READY, f"{member.name} votes")
         else:
             note = f"{member.name} does not vote ({member.role})"
-            yield Told(EventReason.MEMBER_NOT_READY, note, "Warning")
+            yield Transition(EventReason.MEMBER_NOT_READY, note, "Warning")
 
 
 _REASONS: dict[str, EventReason] = {
@@ -86,10 +88,10 @@ _REASONS: dict[str, EventReason] = {
 """Reasons of the condition Progressing that are told, whatever its status was."""
 
 
-def _condition(old: Condition | None, new: Condition) -> Told | None:
+def _condition(old: Condition | None, new: Condition) -> Transition | None:
     if new.type == "Progressing" and new.reason in _REASONS:
         known = old is not None and old.reason == new.reason
-        return None if known else Told(_REASONS[new.reason], new.message)
+        return None if known else Transition(_REASONS[new.reason], new.message)
     if new.reason == "Hibernated":
         return None  # told by Progressing: it was asked for
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
@@ -99,4 +101,4 @@ def _condition(old: Condition | None, new: Condition) -> Told | None:
         return None  # a new cluster that is not at risk is no news
     if old is None and new.type == "Available":
         return None  # it is only being made
-    return Told(reason, f"{new.reason}: {new.message}", kind)
+    return Transition(reason, f"{new.reason}: {new.message}", kind)

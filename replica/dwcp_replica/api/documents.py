@@ -84,17 +84,17 @@ class _Speaker:
     Which documents it may read was asked when it opened them: with other rights it must ask anew.
     """
 
-    def __init__(self, room: DocumentService, client: bytes, link: int) -> None:
-        self._room, self._client, self._link = room, client, link
-        self._rights = room.rights(client)
+    def __init__(self, documents: DocumentService, client: bytes, link: int) -> None:
+        self._documents, self._client, self._link = documents, client, link
+        self._rights = documents.rights(client)
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises DismissedError."""
-        rights = self._room.rights(self._client)
+        rights = self._documents.rights(self._client)
         self._rights = self._rights or rights
         if rights is not None and rights != self._rights:
             raise DismissedError
-        return self._room.say(self._link)
+        return self._documents.say(self._link)
 
 
 class DocumentsHandler:
@@ -125,8 +125,8 @@ class DocumentsHandler:
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
         """Serve one client until it goes."""
-        service, room = self._host.service(), self._host.documents()
-        if service is None or room is None:
+        service, documents = self._host.service(), self._host.documents()
+        if service is None or documents is None:
             return self._not_running()
         if len(self._sockets) >= CONNECTIONS_MAX:
             message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
@@ -141,7 +141,7 @@ class DocumentsHandler:
         self._sockets.add(ws)
         try:
             client = await greet(service, ws)
-            await self._serve(room, client, request, ws)
+            await self._serve(documents, client, request, ws)
         except HelloError as refused:
             self._metrics.rejected.labels(refused.reason).inc()
             await ws.close(code=WSCloseCode.POLICY_VIOLATION, message=refused.reason.encode())
@@ -150,15 +150,19 @@ class DocumentsHandler:
         return ws
 
     async def _serve(
-        self, room: DocumentService, client: bytes, request: web.Request, ws: web.WebSocketResponse
+        self,
+        documents: DocumentService,
+        client: bytes,
+        request: web.Request,
+        ws: web.WebSocketResponse,
     ) -> None:
         outlet = _Outlet(partial(self._drop, request))
-        link = room.join(outlet)
-        writer = asyncio.create_task(_write(ws, outlet, _Speaker(room, client, link)))
+        link = documents.join(outlet)
+        writer = asyncio.create_task(_write(ws, outlet, _Speaker(documents, client, link)))
         try:
-            await self._read(room, client, link, outlet, ws)
+            await self._read(documents, client, link, outlet, ws)
         finally:
-            room.leave(link)
+            documents.leave(link)
             writer.cancel()
             await asyncio.wait((writer,))
 
@@ -170,7 +174,7 @@ class DocumentsHandler:
 
     async def _read(
         self,
-        room: DocumentService,
+        documents: DocumentService,
         client: bytes,
         link: int,
         outlet: _Outlet,
@@ -186,13 +190,13 @@ class DocumentsHandler:
             except (msgspec.DecodeError, RecursionError) as error:
                 self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
                 continue
-            allowed = self._allowed(room, client, outlet, opened, message)
+            allowed = self._allowed(documents, client, outlet, opened, message)
             if allowed is not None:
-                room.client_says(link, allowed, len(frame.data))
+                documents.client_says(link, allowed, len(frame.data))
 
     def _allowed(
         self,
-        room: DocumentService,
+        documents: DocumentService,
         client: bytes,
         outlet: _Outlet,
         opened: set[str],
@@ -202,7 +206,7 @@ class DocumentsHandler:
         if isinstance(message, Taken):
             return message
         name = message.document
-        if not room.allows(client, name, write=False):
+        if not documents.allows(client, name, write=False):
             return self._deny(outlet, name, "permission", "this client may not read the document")
         match message:
             case Open():
@@ -217,12 +221,12 @@ class DocumentsHandler:
                 if name not in opened:
                     return self._deny(outlet, name, "not-open", "open the document first")
                 kept = tuple(
-                    o for o in message.operations if room.allows(o.author, name, write=True)
+                    o for o in message.operations if documents.allows(o.author, name, write=True)
                 )
                 if len(kept) < len(message.operations):
                     text = "an author's role does not let it write this document"
                     self._deny(outlet, name, "permission", text)
-                within = room.within_quota(kept)
+                within = documents.within_quota(kept)
                 if len(within) < len(kept):
                     self._deny(outlet, name, "quota", QUOTA)
                 return msgspec.structs.replace(message, operations=within)
@@ -239,8 +243,8 @@ class DocumentsHandler:
 
     async def post(self, request: web.Request) -> web.Response:
         """Take operations: 200 with receipts for those that are held durably now."""
-        room = self._host.documents()
-        if room is None:
+        documents = self._host.documents()
+        if documents is None:
             return self._not_running()
         try:
             message = _decode_sync(await read_body(request, FRAME_BYTES_MAX))
@@ -253,26 +257,26 @@ class DocumentsHandler:
             return self._problems.json(413, "too-large", text)
         for operation in message.operations:
             name = document_of(operation)
-            if name != message.document or not room.allows(operation.author, name, write=True):
+            if name != message.document or not documents.allows(operation.author, name, write=True):
                 return self._problems.json(
                     403, "permission", "an author may not write, or names another document"
                 )
-        if len(room.within_quota(message.operations)) < len(message.operations):
+        if len(documents.within_quota(message.operations)) < len(message.operations):
             return self._problems.json(403, "quota", QUOTA)
-        await room.submit(message.operations)
-        graph = room.store.find(message.document).graph
+        await documents.submit(message.operations)
+        graph = documents.store.find(message.document).graph
         hashes = [operation.hash() for operation in message.operations]
-        made = [room.receipt(message.document, one) for one in hashes if one in graph]
+        made = [documents.receipt(message.document, one) for one in hashes if one in graph]
         receipts = [receipt for receipt in made if receipt is not None]
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
         """The document as JSON with its heads; 404 when there is none."""
         name = request.match_info["name"]
-        room = self._reader(request, name)
-        if isinstance(room, web.Response):
-            return room
-        shown = await room.view(name)
+        documents = self._reader(request, name)
+        if isinstance(documents, web.Response):
+            return documents
+        shown = await documents.view(name)
         if shown is None:
             return self._problems.json(404, "no-document", f"there is no document {name!r} here")
         return web.json_response(shown)
@@ -280,16 +284,16 @@ class DocumentsHandler:
     async def events(self, request: web.Request) -> web.StreamResponse:
         """The document whenever it changes, as server-sent events, until the client goes."""
         name = request.match_info["name"]
-        room = self._reader(request, name)
-        if isinstance(room, web.Response):
-            return room
+        documents = self._reader(request, name)
+        if isinstance(documents, web.Response):
+            return documents
         if self._streams >= CONNECTIONS_MAX:
             return self._problems.json(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await stream.prepare(request)
         self._streams += 1
         try:
-            await _stream(room, name, stream)
+            await _stream(documents, name, stream)
         except ConnectionError:
             pass  # the client has gone
         finally:
@@ -299,33 +303,35 @@ class DocumentsHandler:
     async def conflicts(self, request: web.Request) -> web.Response:
         """Conflicts of the documents that the client may read."""
         client = self._client(request, "")
-        room = self._host.documents()
+        documents = self._host.documents()
         if isinstance(client, web.Response):
             return client
-        if room is None:
+        if documents is None:
             return self._not_running()
-        return web.json_response(await room.conflicts(partial(room.allows, client, write=False)))
+        return web.json_response(
+            await documents.conflicts(partial(documents.allows, client, write=False))
+        )
 
     async def conflicts_of(self, request: web.Request) -> web.Response:
         """Conflicts of one document; how strategies do is said of all."""
         name = request.match_info["name"]
-        room = self._reader(request, name)
-        if isinstance(room, web.Response):
-            return room
-        return web.json_response(await room.conflicts(partial(operator.eq, name)))
+        documents = self._reader(request, name)
+        if isinstance(documents, web.Response):
+            return documents
+        return web.json_response(await documents.conflicts(partial(operator.eq, name)))
 
     def _reader(self, request: web.Request, name: str) -> DocumentService | web.Response:
         if len(name) > NAME_MAX:
             return self._problems.json(400, "name", f"a name has at most {NAME_MAX} characters")
         client = self._client(request, name)
-        room = self._host.documents()
+        documents = self._host.documents()
         if isinstance(client, web.Response):
             return client
-        if room is None:
+        if documents is None:
             return self._not_running()
-        if not room.allows(client, name, write=False):
+        if not documents.allows(client, name, write=False):
             return self._problems.json(403, "permission", "this client may not read the document")
-        return room
+        return documents
 
     def _client(self, request: web.Request, name: str) -> bytes | web.Response:
         """Who asks, proven by the token; or what is wrong with it."""
@@ -362,14 +368,14 @@ async def _write(
         return  # the reader notices too, and ends the connection
 
 
-async def _stream(room: DocumentService, name: str, stream: web.StreamResponse) -> None:
+async def _stream(documents: DocumentService, name: str, stream: web.StreamResponse) -> None:
     version: bytes | None = None
     while True:
         try:
             async with asyncio.timeout(KEEP_ALIVE_S):
-                version = await room.changed(name, version)
+                version = await documents.changed(name, version)
         except TimeoutError:
             await stream.write(b": still here\n\n")
             continue
-        data = msgspec.json.encode(await room.view(name))
+        data = msgspec.json.encode(await documents.view(name))
         await stream.write(b"event: document\ndata: " + data + b"\n\n")

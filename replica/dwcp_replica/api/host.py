@@ -11,9 +11,9 @@ from dwcp.wire.documents import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.gossip import ClientGossip
-from dwcp.wire.keys import KeyRequest, NextKey
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis
+from dwcp.wire.rekey import KeyRequest, NextKey
 from dwcp.wire.signing import Verifier
 from dwcp.wire.status import EvidenceView, StatusView
 from dwcp.wire.switch import AdminSwitch

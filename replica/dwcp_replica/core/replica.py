@@ -48,15 +48,15 @@ from dwcp_replica.core.effects import (
 )
 from dwcp_replica.core.epochs import epoch_switch, idle, resume, slot, succession
 from dwcp_replica.core.epochs.keeper import Keeper
-from dwcp_replica.core.epochs.keys import Keys
+from dwcp_replica.core.epochs.keyring import Keys
 from dwcp_replica.core.epochs.messages import epoch_of
 from dwcp_replica.core.epochs.mute import Muteness
 from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.outline import Outline, outline
 from dwcp_replica.core.pbft import driver as pbft
 from dwcp_replica.core.raft import driver as raft
+from dwcp_replica.core.raft.driver_state import Draw
 from dwcp_replica.core.raft.leader_role import set_learners
-from dwcp_replica.core.raft.state import Draw
 from dwcp_replica.core.restore import OwnState
 from dwcp_replica.core.standing import Standing
 from dwcp_replica.core.state_tree import StateTree

@@ -21,7 +21,7 @@ EXECUTED_REMEMBERED_MAX: Final = 16_384
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class PendingRequest:
     """A request and its time of arrival (core time)."""
 
     envelope: Envelope
@@ -34,8 +34,8 @@ class RequestPool:
     """The waiting requests, in order of arrival for each client."""
 
     def __init__(self) -> None:
-        self._waiting: dict[bytes, Waiting] = {}
-        self._queues: OrderedDict[bytes, OrderedDict[bytes, Waiting]] = OrderedDict()
+        self._waiting: dict[bytes, PendingRequest] = {}
+        self._queues: OrderedDict[bytes, OrderedDict[bytes, PendingRequest]] = OrderedDict()
         self._count: dict[bytes, int] = {}
         self._bytes: dict[bytes, int] = {}
         self.bytes = 0
@@ -55,7 +55,7 @@ class RequestPool:
         count = self._count.get(envelope.client, 0)
         if len(self._waiting) >= PENDING_MAX or count >= PENDING_PER_CLIENT_MAX:
             return False
-        waiting = Waiting(envelope, digest, now_ms, len(envelope.body) + 128)
+        waiting = PendingRequest(envelope, digest, now_ms, len(envelope.body) + 128)
         size = self._bytes.get(envelope.client, 0) + waiting.size
         if self.bytes + waiting.size > PENDING_BYTES_MAX or size > PENDING_BYTES_PER_CLIENT_MAX:
             return False
@@ -168,11 +168,11 @@ class RequestPool:
                     break
         return found
 
-    def _enqueue(self, waiting: Waiting) -> None:
+    def _enqueue(self, waiting: PendingRequest) -> None:
         queue = self._queues.setdefault(waiting.envelope.client, OrderedDict())
         queue[waiting.digest] = waiting
 
-    def _unqueue(self, waiting: Waiting) -> None:
+    def _unqueue(self, waiting: PendingRequest) -> None:
         queue = self._queues.get(waiting.envelope.client)
         if queue is None:
             return
@@ -180,7 +180,7 @@ class RequestPool:
         if not queue:
             del self._queues[waiting.envelope.client]
 
-    def _uncount(self, waiting: Waiting) -> None:
+    def _uncount(self, waiting: PendingRequest) -> None:
         client = waiting.envelope.client
         self.bytes -= waiting.size
         self._bytes[client] -= waiting.size

@@ -43,7 +43,7 @@ from dwcp_replica.core.effects import (
 )
 from dwcp_replica.core.epochs.epoch_end import EpochEnd
 from dwcp_replica.core.phase import FETCHING, NEXT, SEALED, EpochPhase, Step
-from dwcp_replica.core.raft.state import Draw, RaftState
+from dwcp_replica.core.raft.driver_state import Draw, RaftState
 from dwcp_replica.core.request_pool import RequestPool
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from dwcp_replica.core.chain import Slot
 from dwcp_replica.core.state import Core
 
 
-def count(core: Core, sender: int, message: Prepare | Commit, book: VoteSet) -> bool:
+def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
     """Check and count a vote. Returns True if it is new."""
     header = message.header
     if header.epoch != core.record.epoch:
@@ -30,7 +30,7 @@ def count(core: Core, sender: int, message: Prepare | Commit, book: VoteSet) -> 
     if header.index > core.high:
         core.refuse(sender, message, "watermark")
         return False
-    signed = vote_signing_bytes(core.membership.scope, book.kind, header)
+    signed = vote_signing_bytes(core.membership.scope, votes.kind, header)
     if not core.membership.signed(message.member, signed, message.sig):
         core.refuse(sender, message, "signature")
         return False
@@ -42,10 +42,10 @@ def count(core: Core, sender: int, message: Prepare | Commit, book: VoteSet) -> 
         evidence.check_header(core, header)
         core.seen[header.index] = header
     vote = Vote(header, header.hash(), b"", message.sig)
-    double = book.contradiction(message.member, vote)
+    double = votes.contradiction(message.member, vote)
     if double is not None:
         evidence.convict(core, double)
-    return book.add(message.member, vote)
+    return votes.add(message.member, vote)
 
 
 def expose(core: Core, header: Header) -> None:

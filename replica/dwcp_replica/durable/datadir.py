@@ -8,7 +8,7 @@ a new name.
 
 - `LOCK`: locked while a process runs. It contains the process id.
 - `refusals`: one line for each process that was refused in the meantime
-- `identity.key`, `tls.key`, `tls.crt`, and files of a key change (keys.py)
+- `identity.key`, `tls.key`, `tls.crt`, and files of a key change (rekey.py)
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`, `genesis.msgpack`
 - `invitation.msgpack`: only if the member joined later
@@ -29,7 +29,7 @@ from msgspec import Struct
 from dwcp.identity import KEY_FILE_MODE, Ed25519Signer, KeyFileError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import SignedGenesis
-from dwcp_replica.durable import keys, tls
+from dwcp_replica.durable import rekey, tls
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
     DiskFailure,
@@ -40,8 +40,8 @@ from dwcp_replica.durable.faults import (
     RemovedMember,
 )
 from dwcp_replica.durable.files import replace_file, sync_directory, write_all
-from dwcp_replica.durable.keys import MEMBER as _MEMBER
-from dwcp_replica.durable.keys import MemberFile, write_member
+from dwcp_replica.durable.rekey import MEMBER as _MEMBER
+from dwcp_replica.durable.rekey import MemberFile, write_member
 
 _LOCK: Final = "LOCK"
 _REFUSALS: Final = "refusals"
@@ -71,7 +71,7 @@ class DataDirectory:
         self._lock_fd = lock_fd
         self._member = _open_member(path, name, cluster)
         self._signer, self._fingerprint = _read_keys(path, self._member)
-        self._next = keys.next_key(path)
+        self._next = rekey.next_key(path)
         self._genesis = _load_genesis(path / _GENESIS)
         if self._genesis is None and any(self.wal_path.iterdir()):
             raise LostIdentity(f"{path} has a log but has lost {_GENESIS}: {_REPLACE}")
@@ -126,7 +126,7 @@ class DataDirectory:
     def make_next_key(self) -> Ed25519Signer:
         """Create the member's next key, or return it if it exists. Raises DiskFailure."""
         try:
-            self._next = keys.make_next_key(self.path)
+            self._next = rekey.make_next_key(self.path)
         except OSError as error:
             raise DiskFailure(f"cannot make a key in {self.path}: {error}") from error
         return self._next
@@ -135,7 +135,7 @@ class DataDirectory:
         """Replace the member's key by the next one, and erase the old one. Raises DiskFailure."""
         assert self._next is not None, "a key is made before it is adopted"
         try:
-            self._member = keys.adopt(self.path, self._member)
+            self._member = rekey.adopt(self.path, self._member)
         except OSError as error:
             raise DiskFailure(f"cannot change the key in {self.path}: {error}") from error
         self._signer, self._next = self._next, None
@@ -217,7 +217,7 @@ class DataDirectory:
         """
         try:
             replace_file(self.path / _REMOVED, msgspec.json.encode(RemovedFile(epoch)) + b"\n")
-            keys.erase_all(self.path)
+            rekey.erase_all(self.path)
         except OSError as error:
             raise DiskFailure(f"cannot erase the key in {self.path}: {error}") from error
 
@@ -279,7 +279,7 @@ def _open_member(path: Path, name: str, cluster: str) -> MemberFile:
             f"{path} belongs to member {member.name} of cluster {member.cluster}, not to {name} "
             f"of {cluster}: mount that member's own volume"
         )
-    keys.finish(path, member)
+    rekey.finish(path, member)
     for file in _KEYS:
         if not (path / file).exists():
             raise LostIdentity(f"{path} has lost {file}: {_REPLACE}")
@@ -296,7 +296,7 @@ def _check_not_removed(path: Path) -> None:
         return
     except msgspec.DecodeError as error:
         raise ForeignDirectory(f"{path / _REMOVED} is damaged ({error}): {_REPLACE}") from error
-    keys.erase_all(path)
+    rekey.erase_all(path)
     raise RemovedMember(
         f"the member in {path} was removed from its cluster in epoch {removed.epoch}, and its key "
         "is erased: delete the directory; a new member takes a new name and an empty directory"

@@ -1,6 +1,6 @@
 """The replicated state in LMDB. Changes stay in memory until a checkpoint is stable.
 
-state.py explains why.
+state_files.py explains why.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class LogState(Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredLog:
     """The result of reading a log: its valid records in order, and where to write the next one.
 
     `header` and `end` describe the last segment. `header` is None if the log is empty. If
@@ -97,7 +97,7 @@ def store_state(directory: Path, state: LogState) -> None:
         replace_file(path, data)
 
 
-def recover(directory: Path, binding: bytes, boot_id: str) -> Recovered:
+def recover(directory: Path, binding: bytes, boot_id: str) -> RecoveredLog:
     """Read all segments.
 
     If the end is damaged, save a copy of it and cut it off. Raises OSError.
@@ -105,8 +105,8 @@ def recover(directory: Path, binding: bytes, boot_id: str) -> Recovered:
     numbers = _segment_numbers(directory)
     state = _read_state(directory, numbers)
     if isinstance(state, Damage):
-        return _middle(Recovered(LogState(boot_id)), state.detail)
-    found = Recovered(msgspec.structs.replace(state, boot_id=boot_id), damage=state.damage)
+        return _middle(RecoveredLog(LogState(boot_id)), state.detail)
+    found = RecoveredLog(msgspec.structs.replace(state, boot_id=boot_id), damage=state.damage)
     is_same_boot = state.boot_id == boot_id
     highest = max(state.segment, *numbers) if numbers else state.segment
     for needless in [number for number in numbers if number < state.first]:
@@ -143,7 +143,7 @@ def _read_state(directory: Path, numbers: list[int]) -> LogState | Damage:
         return Damage(DamageKind.MIDDLE, harmless=False, detail=detail)
 
 
-def _middle(found: Recovered, detail: str) -> Recovered:
+def _middle(found: RecoveredLog, detail: str) -> RecoveredLog:
     found.is_writable = False
     found.damage = Damage(
         DamageKind.MIDDLE,
@@ -155,7 +155,7 @@ def _middle(found: Recovered, detail: str) -> Recovered:
 
 
 def _read_segment(
-    found: Recovered,
+    found: RecoveredLog,
     directory: Path,
     number: int,
     highest: int,
@@ -196,7 +196,7 @@ def _read_segment(
     return True
 
 
-def _cut_tail(found: Recovered, path: Path, data: bytes, scan: Scan, is_same_boot: bool) -> None:
+def _cut_tail(found: RecoveredLog, path: Path, data: bytes, scan: Scan, is_same_boot: bool) -> None:
     """Cut off everything after the last valid record. Unless this is harmless, keep a copy."""
     bytes_cut = len(data) - scan.end
     where = f"{bytes_cut} bytes at byte {scan.end} of {path.name}"

@@ -62,7 +62,7 @@ from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
     DamageKind,
-    Recovered,
+    RecoveredLog,
     recover,
     segment_path,
     store_state,
@@ -106,7 +106,7 @@ class Wal:
     """The log of one member. Only one process can use it, because the data directory is locked."""
 
     def __init__(
-        self, directory: Path, binding: bytes, recovered: Recovered, segment_bytes: int
+        self, directory: Path, binding: bytes, recovered: RecoveredLog, segment_bytes: int
     ) -> None:
         self._directory = directory
         self._binding = binding
@@ -347,7 +347,7 @@ def _encode_checked(record: Record) -> bytes:
     return payload
 
 
-def _decode(recovered: Recovered) -> list[Record]:
+def _decode(recovered: RecoveredLog) -> list[Record]:
     """Decode the records. One with a valid CRC that cannot be decoded is from another program."""
     try:
         return [_decoder.decode(payload) for payload in recovered.payloads]

@@ -18,7 +18,7 @@ from typing import Final
 
 from dwcp.crdt import Operation, Store, document_of
 from dwcp.crdt.exchanges import Exchanges, Heard, Link
-from dwcp.crdt.images import Images
+from dwcp.crdt.image_transfer import Images
 from dwcp.wire.documents import SyncMessage
 from dwcp.wire.gossip import (
     Claim,

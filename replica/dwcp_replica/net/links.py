@@ -27,7 +27,7 @@ from dwcp.wire.links import (
     LinkMessage,
     Ping,
     Pong,
-    Told,
+    ReportedRoundTrip,
     encode_link_message,
     pong_signing_bytes,
 )
@@ -209,11 +209,11 @@ class LinkWatch:
             if self._road.connected(member):
                 self._ask(member, b"", row)
 
-    def _row(self) -> tuple[Told, ...]:
+    def _row(self) -> tuple[ReportedRoundTrip, ...]:
         """My links, as I tell them to the others."""
         members = self._members()
         known = ((members[n].identity, self.link(n).rtt_us) for n in self._others())
-        told = [Told(key, min(us, RTT_US_MAX)) for key, us in known if us is not None]
+        told = [ReportedRoundTrip(key, min(us, RTT_US_MAX)) for key, us in known if us is not None]
         return tuple(told[:ROW_MAX])
 
     def _probe(self, member: int, found: _Neighbour) -> None:
@@ -225,7 +225,7 @@ class LinkWatch:
             found.probed_round = self._round
             self._ask(member, bytes(pace.probe_bytes))
 
-    def _ask(self, member: int, probe: bytes, row: tuple[Told, ...] = ()) -> None:
+    def _ask(self, member: int, probe: bytes, row: tuple[ReportedRoundTrip, ...] = ()) -> None:
         nonce = secrets.token_bytes(NONCE_BYTES)
         asked = self._neighbour(member).asked
         while len(asked) >= OUTSTANDING_MAX:

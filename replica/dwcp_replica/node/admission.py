@@ -41,10 +41,10 @@ from dwcp_replica.node.engine import Engine
 from dwcp_replica.node.hooks import ReplyHook
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.node.read_queue import ReadQueue, read_query
-from dwcp_replica.node.signatures import CLIENTS, Questions, SignatureGate
-from dwcp_replica.node.supervisor import Supervisor
+from dwcp_replica.node.signatures import CLIENTS, SignatureFinder, SignatureGate
+from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
-from dwcp_replica.store.watch_events import Seen
+from dwcp_replica.store.watch_events import PulledEvents
 
 PENDING_BUSY: Final = PENDING_MAX * 3 // 4
 """Pending requests from which on clients wait; the rest is for what peers forward."""
@@ -73,12 +73,12 @@ class Admission:
         metrics: ReplicaMetrics,
         reply_hook: ReplyHook | None,
         may_read: Callable[[Sequence[Read]], bool],
-        supervisor: Supervisor,
+        supervisor: TaskSupervisor,
     ) -> None:
         self.genesis = genesis
         self.verifier = verifier
         self.replies = ReplyRoutes()
-        self._questions = Questions(genesis, record)
+        self._questions = SignatureFinder(genesis, record)
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine
@@ -284,7 +284,7 @@ class Admission:
         message = "etcdserver: permission denied"
         return self._rejected(request, bytes(SIGNATURE_BYTES), "permission", message)
 
-    def _page(self, request: bytes, seen: Seen, events: bytes) -> Page:
+    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
         unsigned = bytes(SIGNATURE_BYTES)
         page = Page(
             request, seen.upto, events, seen.compact_revision, self._epoch, self.me, unsigned

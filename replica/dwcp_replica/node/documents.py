@@ -86,7 +86,7 @@ _DICE: Final = SystemRandom()
 _log = logging.getLogger(__name__)
 
 
-class Wakes(Protocol):
+class Waker(Protocol):
     """Lets a connection ask for what there is to be said."""
 
     def wake(self, member: int) -> None:
@@ -128,7 +128,7 @@ class MemberDocuments:
         if loaded.damaged:
             metrics.document_damage.inc(loaded.damaged)
             _log.error("documents-damaged", extra={"rows": loaded.damaged})
-        self._wakes: Wakes | None = None
+        self._wakes: Waker | None = None
         self._sinks: dict[Link, Sink] = {}
         self._next_link = CLIENTS
         self.gossip = Gossip(loaded.store, _DICE.randrange, self._wake)
@@ -156,7 +156,7 @@ class MemberDocuments:
         """The documents."""
         return self.gossip.store
 
-    def wakes(self, wakes: Wakes) -> None:
+    def wakes(self, wakes: Waker) -> None:
         """Who is to be told when there is something to say to members."""
         self._wakes = wakes
 
@@ -432,7 +432,7 @@ class MemberDocuments:
                 batch = [self._unsaved.popleft() for _ in range(count)]
                 save = partial(loop.run_in_executor, self._disk, self._file.append, batch)
                 try:
-                    await self._with_room(save)
+                    await self._retry_if_disk_full(save)
                 except Exception:
                     self._unsaved.extendleft(reversed(batch))
                     raise
@@ -450,7 +450,7 @@ class MemberDocuments:
         self.gossip.renewed(document.name)
         self.quotas.renew(document)
         replace, loop = partial(self._file.replace, document.parts()), asyncio.get_running_loop()
-        await self._with_room(partial(loop.run_in_executor, self._disk, replace))
+        await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, replace))
         for operation in covered:
             name = operation.hash()
             if name not in document.graph:  # stranded: nobody is told that it is held
@@ -461,9 +461,9 @@ class MemberDocuments:
         """Remember since when its operations have been here; durable on return."""
         keep = partial(self._file.keep_ages, document.name, marks)
         loop = asyncio.get_running_loop()
-        await self._with_room(partial(loop.run_in_executor, self._disk, keep))
+        await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, keep))
 
-    async def _with_room(self, write: Callable[[], asyncio.Future[None]]) -> None:
+    async def _retry_if_disk_full(self, write: Callable[[], asyncio.Future[None]]) -> None:
         full = False
         while True:
             try:

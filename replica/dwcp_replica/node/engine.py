@@ -49,7 +49,7 @@ from dwcp_replica.durable import DiskFull
 from dwcp_replica.node.inbox import Inbox
 from dwcp_replica.node.log_compactor import LogCompactor
 from dwcp_replica.node.pace import DiskPace
-from dwcp_replica.node.phases import PhaseClock
+from dwcp_replica.node.phase_timer import PhaseClock
 from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import View
@@ -382,7 +382,7 @@ class Engine:
         if group.persist:
             self._send_early(group)
             loop = asyncio.get_running_loop()
-            await self._with_room(
+            await self._retry_if_disk_full(
                 lambda: loop.run_in_executor(self._disk, self._write, group.persist)
             )
         if anew is not None:
@@ -395,12 +395,12 @@ class Engine:
             for then in self._proving.pop(answer.token, ()):
                 then(answer.index is not None and executed >= answer.index)
         if group.transfer is not None:
-            await self._with_room(
+            await self._retry_if_disk_full(
                 partial(_at_once, self._checkpoints.begin_transfer, group.transfer)
             )
             self.inbox.put(TransferBegun(group.transfer[0]))
         if group.transferred:
-            await self._with_room(partial(_at_once, self._checkpoints.end_transfer))
+            await self._retry_if_disk_full(partial(_at_once, self._checkpoints.end_transfer))
             self._begin_next()
             self.inbox.put(Restored(self._store.applied_index))
         self._save_state(group.events)
@@ -425,7 +425,7 @@ class Engine:
             self._effects.send(group.send[:count])
             del group.send[:count]
 
-    async def _with_room(self, write: Callable[[], Awaitable[None]]) -> None:
+    async def _retry_if_disk_full(self, write: Callable[[], Awaitable[None]]) -> None:
         """Write something; while the disk is full, wait for room and let nothing out."""
         while True:
             try:

@@ -23,8 +23,8 @@ import msgspec
 
 from dwcp.crdt import Document, Operation, Refused
 from dwcp.crdt.frontier import candidate, strands
+from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import Marks
-from dwcp.documents.images import ImageFetcher
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.frontiers import FRONTIER_HEADS_MAX, Frontier, FrontierVote, image_digest
 from dwcp.wire.signing import Signer

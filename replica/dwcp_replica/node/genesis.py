@@ -44,7 +44,7 @@ _decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 _decode_invitation: Callable[[bytes], Invitation] = decoder_of(Invitation)
 
 
-class GenesisKeeper:
+class MemberGenesis:
     """This member's identity and its genesis, on its data directory."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:

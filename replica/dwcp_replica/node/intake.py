@@ -15,7 +15,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
-from dwcp_replica.node.signatures import Questions, SignatureGate, is_quick
+from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
 from dwcp_replica.node.throttle import Throttle
 from dwcp_replica.store import Store
 
@@ -45,7 +45,7 @@ class Intake:
 
     def enter(self, record: EpochRecord) -> None:
         """Another record is in force."""
-        self._questions = Questions(self._genesis, record)
+        self._questions = SignatureFinder(self._genesis, record)
 
     def refused(self, sender: int | None, reason: str) -> None:
         """The engine refused a message of this sender."""

@@ -21,7 +21,7 @@ from typing import Final
 
 from dwcp_replica.core.effects import Record
 from dwcp_replica.durable import DiskFull, Wal
-from dwcp_replica.durable.state import StateDirectory
+from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import LOG_BYTES_MIN
 from dwcp_replica.store import Store
 

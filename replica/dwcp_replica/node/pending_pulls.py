@@ -18,7 +18,7 @@ from dwcp.wire.envelope import Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.store import Store
-from dwcp_replica.store.watch_events import Seen, covers, look
+from dwcp_replica.store.watch_events import PulledEvents, covers, look
 
 PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
@@ -50,7 +50,7 @@ class PendingPulls:
     def __init__(
         self,
         store: Store,
-        sign: Callable[[bytes, Seen, bytes], Page],
+        sign: Callable[[bytes, PulledEvents, bytes], Page],
         deny: Callable[[bytes], Rejected],
     ) -> None:
         self._store = store

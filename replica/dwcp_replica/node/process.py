@@ -20,8 +20,8 @@ from typing import Final
 
 from dwcp.certificates import renewing_context
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.keys import KeyRequest, NextKey
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
+from dwcp.wire.rekey import KeyRequest, NextKey
 from dwcp.wire.status import EvidenceView, Phase, StatusView
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.api.host import GenesisRefusedError
@@ -41,14 +41,14 @@ from dwcp_replica.net.tls import server_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.admission import Admission
 from dwcp_replica.node.config import EXIT_LOCKED, EXIT_REFUSED, EXIT_STOPPED, NodeConfig
-from dwcp_replica.node.cuts import follow_cuts
 from dwcp_replica.node.documents import MemberDocuments
-from dwcp_replica.node.genesis import GenesisKeeper
+from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.machines import load_machine
+from dwcp_replica.node.partitions import follow_cuts
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
-from dwcp_replica.node.supervisor import Supervisor
+from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.node.temporary_certificate import throwaway_context
 from dwcp_replica.store.records import View
 
@@ -73,7 +73,7 @@ class ReplicaProcess:
         self.refusal: str | None = None
         self._make_hooks = make_hooks
         self._directory: DataDirectory | None = None
-        self._keeper: GenesisKeeper | None = None
+        self._keeper: MemberGenesis | None = None
         self._api = ApiServer(self, self.metrics)
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
@@ -128,7 +128,7 @@ class ReplicaProcess:
     def _open(self) -> None:
         config = self.config
         self._directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
-        self._keeper = GenesisKeeper(config, self._directory)
+        self._keeper = MemberGenesis(config, self._directory)
 
     def _client_context(self) -> ssl.SSLContext | None:
         """The TLS context of the client port; None for plain HTTP.
@@ -176,7 +176,7 @@ class ReplicaProcess:
         assert self._keeper is not None, "opened"
         stop = tasks.create_task(self._stop.wait())
         complete = tasks.create_task(self._keeper.complete.wait())
-        supervisor = Supervisor(self.metrics.background_failures)
+        supervisor = TaskSupervisor(self.metrics.background_failures)
         asking = supervisor.start(tasks, "genesis", self._keeper.ask_peers)
         await asyncio.wait((stop, complete), return_when=asyncio.FIRST_COMPLETED)
         for task in (stop, complete, asking):

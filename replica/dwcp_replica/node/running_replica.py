@@ -11,11 +11,11 @@ from typing import Final
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.gossip import GossipMessage
-from dwcp.wire.keys import KeyRequest, NextKey, show_key
 from dwcp.wire.peer import PeerMessage
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.rekey import KeyRequest, NextKey, show_key
 from dwcp.wire.signing import Signer
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -64,7 +64,7 @@ from dwcp_replica.node.orders import Refusal, order_fault
 from dwcp_replica.node.rekey import key_refusal
 from dwcp_replica.node.signatures import SignatureGate
 from dwcp_replica.node.startup import Recovered
-from dwcp_replica.node.supervisor import Supervisor, Work
+from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
 
 VERIFY_THREADS: Final = 2
@@ -115,7 +115,7 @@ class RunningReplica:
         self._metrics = metrics
         self._outbound_hook = outbound
         self._journal = found.journal
-        self.supervisor = Supervisor(metrics.background_failures)
+        self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._gate = SignatureGate(found.verifier, self._threads)
         self._state = found.state

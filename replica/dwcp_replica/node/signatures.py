@@ -57,7 +57,7 @@ INLINE_CHECKS_MAX: Final = 8
 CHECKS_AT_ONCE_MAX: Final = 2048
 
 
-class Questions:
+class SignatureFinder:
     """The signatures that the core will ask about, for each kind of message."""
 
     def __init__(self, genesis: EpochRecord, record: EpochRecord) -> None:

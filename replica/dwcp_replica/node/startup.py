@@ -10,7 +10,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.core.effects import Record
-from dwcp_replica.core.epochs.keys import Keys
+from dwcp_replica.core.epochs.keyring import Keys
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.restore import OwnState
 from dwcp_replica.durable import (
@@ -21,7 +21,7 @@ from dwcp_replica.durable import (
     Wal,
     wal_binding,
 )
-from dwcp_replica.durable.state import StateDirectory
+from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.engine import Journal
 from dwcp_replica.store import Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore

@@ -20,7 +20,7 @@ Work = Callable[[], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
 
 
-class Supervisor:
+class TaskSupervisor:
     """Starts parts by name; `failures` counts by part what did not stop the process."""
 
     def __init__(self, failures: Counter) -> None:

@@ -91,8 +91,8 @@ def simulated_ms(
 
     One-way delays are rounded to milliseconds. Clusters with 1, 3 or 5 members use Crash trust.
     """
-    life = Simulation(_scenario(protocol, len(delay_ms), sync_ms, seed))
-    names = [host.name for host in life.hosts]
+    simulation = Simulation(_scenario(protocol, len(delay_ms), sync_ms, seed))
+    names = [host.name for host in simulation.hosts]
     middles = {
         (a, b): delay_ms[i][j] for i, a in enumerate(names) for j, b in enumerate(names) if i != j
     }
@@ -100,13 +100,15 @@ def simulated_ms(
         middles["client", name] = middles[name, "client"] = middle_ms
     for pair, middle_ms in middles.items():
         spread_ms = round(middle_ms * jitter)
-        life.world.links[pair] = Link(round(middle_ms) - spread_ms, round(middle_ms) + spread_ms)
-    (asking,) = life.clients
+        simulation.world.links[pair] = Link(
+            round(middle_ms) - spread_ms, round(middle_ms) + spread_ms
+        )
+    (asking,) = simulation.clients
     asking.release()
     with hashes_remembered():
-        finished = life.world.run(10 * TIMEOUT_MS, lambda: asking.done)
+        finished = simulation.world.run(10 * TIMEOUT_MS, lambda: asking.done)
     assert finished, f"{asking.waiting} operations have no answer"
-    assert life.hosts[0].core.standing().primary == 0, "another leads"
+    assert simulation.hosts[0].core.standing().primary == 0, "another leads"
     return median((call.returned_ms or 0) - call.invoked_ms for call in asking.calls[1:])
 
 

@@ -57,7 +57,7 @@ class Summary:
     @property
     def never(self) -> list[str]:
         """The rare events that never happened."""
-        return [name for name, lives in self.by_event.items() if not lives]
+        return [name for name, runs in self.by_event.items() if not runs]
 
     def begin(self, scenario: Scenario) -> None:
         """Count a run that is about to start."""
@@ -177,7 +177,7 @@ def write_summary(page: str, summary: Summary, seconds: float, commit: str) -> s
     lines += [f"| by {name} | {_counted(counts)} |" for name, counts in summary.groups().items()]
     lines += [f"| **violation** | `{found.replay}` |" for found in summary.failures]
     lines += ["", "| rare event | runs in which it happened |", "|---|---|"]
-    lines += [f"| {name} | {lives:,} |" for name, lives in sorted(summary.by_event.items())]
+    lines += [f"| {name} | {runs:,} |" for name, runs in sorted(summary.by_event.items())]
     return rewritten(page, "campaign", "\n".join([head, "", "| | |", "|---|---|", *lines]))
 
 

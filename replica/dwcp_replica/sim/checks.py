@@ -38,7 +38,7 @@ from dwcp_replica.core.effects import (
     ViewEntered,
     VoiceFound,
 )
-from dwcp_replica.core.epochs.keys import ErasedKey
+from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.state import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.sim.client import Call
 from dwcp_replica.sim.host import Host

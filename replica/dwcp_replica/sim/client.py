@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from dwcp.epoch_follower import ASK_S_MAX, Questions
+from dwcp.epoch_follower import ASK_S_MAX, RecordRequests
 from dwcp.operation_queue import Limits
 from dwcp.outcomes import Answered, TicketOutcome
 from dwcp.reads import SEED_BYTES
@@ -83,7 +83,7 @@ class SimClient:
         self._tick_ms = 0
         self._known = 0
         self._asking = False
-        self._questions = Questions(self.session.checker)
+        self._questions = RecordRequests(self.session.checker)
         self._revision = 0
 
     def connect(self, hosts: Sequence[Host]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp import watch_core
-from dwcp.epoch_follower import Questions
+from dwcp.epoch_follower import RecordRequests
 from dwcp.reply_checker import ANSWER_DROPPED, results_of
 from dwcp.wire.operations import EnvelopeFailure
 from dwcp_replica.sim.bug_hunt import Patches, Setting
@@ -39,14 +39,14 @@ def records_asked_of_one_member(patches: Patches) -> None:
 
     turns = Counter[int]()
 
-    def whom(self: Questions) -> set[int]:
+    def whom(self: RecordRequests) -> set[int]:
         if self._asked:
             return set()
         self._asked = {turns[id(self)] % self._checker.n}
         turns[id(self)] += 1
         return set(self._asked)
 
-    patches.set(Questions, "whom", whom)
+    patches.set(RecordRequests, "whom", whom)
 
 
 def compacted_values_are_lies(patches: Patches) -> None:

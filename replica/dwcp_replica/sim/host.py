@@ -56,7 +56,7 @@ from dwcp_replica.core.effects import (
     ViewEntered,
     VoiceFound,
 )
-from dwcp_replica.core.epochs.keys import ErasedKey
+from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.restore import OwnState

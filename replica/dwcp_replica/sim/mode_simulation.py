@@ -122,12 +122,12 @@ class ModeSimulation(Simulation):
             return
         network = self._said(host)
         wall_ms = WALL_START_MS + host.clock_ms
-        book = host.store.modes
-        envelope = None if network is None else reporter.envelope(book, network, wall_ms)
+        modes = host.store.modes
+        envelope = None if network is None else reporter.envelope(modes, network, wall_ms)
         if envelope is not None:
             self.checker.submitted.add(envelope.digest())
             host.envelope(envelope)
-        wish = book.preference(host.record, host.store.applied_index)
+        wish = modes.preference(host.record, host.store.applied_index)
         if wish is not None:
             host.feed(wish)
 

@@ -34,8 +34,8 @@ from dwcp_replica.core.raft import (
     role,
     timers,
 )
+from dwcp_replica.core.raft.driver_state import Staged
 from dwcp_replica.core.raft.progress import Progress
-from dwcp_replica.core.raft.state import Staged
 from dwcp_replica.core.state import Core
 from dwcp_replica.sim.bug_hunt import Patches
 

@@ -135,12 +135,12 @@ def commits_of_two_terms_mixed(patches: Patches) -> None:
             core.commits.add(core.me, Vote(held.header, held.hash, b"", mine.sig))
             core.broadcast(mine)
 
-    def count_vote(core: Core, _sender: int, message: Any, book: VoteSet) -> bool:
+    def count_vote(core: Core, _sender: int, message: Any, votes: VoteSet) -> bool:
         header = message.header
-        signed = vote_signing_bytes(core.membership.scope, book.kind, header)
+        signed = vote_signing_bytes(core.membership.scope, votes.kind, header)
         if not core.membership.signed(message.member, signed, message.sig):
             return False
-        return book.add(message.member, Vote(header, header.hash(), b"", message.sig))
+        return votes.add(message.member, Vote(header, header.hash(), b"", message.sig))
 
     patches.set(normal, "commit_upto", commit_upto)
     patches.set(normal, "count_vote", count_vote)

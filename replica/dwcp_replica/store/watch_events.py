@@ -14,7 +14,7 @@ from dwcp_replica.store.layout import FROM_KEY, Event, shown
 from dwcp_replica.store.mvcc import Mvcc, stored_bytes
 
 
-class Seen(Struct, frozen=True):
+class PulledEvents(Struct, frozen=True):
     """The matching events after a pull's position, up to `upto`.
 
     If that position was compacted, `compact_revision` is set instead.
@@ -32,7 +32,9 @@ def covers(pull: Pull, key: bytes) -> bool:
     return key >= pull.key and (pull.range_end == FROM_KEY or key < pull.range_end)
 
 
-def look(keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Place = (0, 0)) -> Seen:
+def look(
+    keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Place = (0, 0)
+) -> PulledEvents:
     """Find the events for a pull. Examines at most `events_max` events.
 
     There may be more matching events after `upto`, which can be in the middle of a revision. The
@@ -40,7 +42,7 @@ def look(keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Plac
     """
     revision, sub = pull.after
     if revision + (sub == LAST) < keys.head.compacted:
-        return Seen(upto=pull.after, compact_revision=keys.head.compacted)
+        return PulledEvents(upto=pull.after, compact_revision=keys.head.compacted)
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub < LAST else (revision + 1, 0)
     found: list[WatchEvent] = []
@@ -52,8 +54,8 @@ def look(keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Plac
             size_bytes += stored_bytes(shown_.kv)
             size_bytes += 0 if shown_.prev_kv is None else stored_bytes(shown_.prev_kv)
         if size_bytes >= bytes_max or looked_at >= events_max:
-            return Seen(upto=place, events=tuple(found))
-    return Seen(upto=max(pull.after, (keys.head.revision, LAST)), events=tuple(found))
+            return PulledEvents(upto=place, events=tuple(found))
+    return PulledEvents(upto=max(pull.after, (keys.head.revision, LAST)), events=tuple(found))
 
 
 def _show(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEvent | None:

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
-from dwcp_operator.kube.watch import ANYTHING, SPEC, News, Wakes, watch
+from dwcp_operator.kube.watch import ANYTHING, SPEC, EventFilter, Wakes, watch
 from replica.waiting import in_loop, until
 
 CLUSTERS = 60
@@ -99,7 +99,7 @@ def test_events_of_many_clusters_wait_for_nobody(
 
 def test_only_what_is_new_starts_a_round() -> None:
     """Neither a status of ours that comes back, nor a list that is made again."""
-    news, first = News(), {"uid": "1", "generation": 1, "resourceVersion": "1"}
+    news, first = EventFilter(), {"uid": "1", "generation": 1, "resourceVersion": "1"}
 
     def takes(kind: str | None, parts: tuple[str, ...], **metadata: object) -> bool:
         return news.take({"type": kind, "object": {"metadata": {**first, **metadata}}}, *parts)

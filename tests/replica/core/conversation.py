@@ -78,7 +78,7 @@ from dwcp_replica.core.effects import (
     TermRecord,
     Tick,
 )
-from dwcp_replica.core.epochs.keys import Keys
+from dwcp_replica.core.epochs.keyring import Keys
 from dwcp_replica.core.epochs.protocol_choice import Preference
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.sim.crypto import HashSigner, HashVerifier

@@ -11,7 +11,7 @@ import pytest
 
 from dwcp.identity import Ed25519Signer
 from dwcp_replica.durable import DataDirectory, RemovedMember
-from dwcp_replica.durable.keys import KEY, MEMBER, NEXT, OLD, MemberFile, write_member
+from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT, OLD, MemberFile, write_member
 
 
 def opened(path: Path) -> DataDirectory:

@@ -10,7 +10,7 @@ import pytest
 
 from client.crdt.people import document, rules, signers
 from dwcp.crdt import Store
-from dwcp.crdt.images import Fetching
+from dwcp.crdt.image_transfer import ImageDownload
 from dwcp.wire.frontiers import image_digest
 from dwcp.wire.gossip import GossipMessage, decode_frame, encode_gossip
 from dwcp_replica.gossip import Gossip
@@ -40,7 +40,7 @@ def spoken() -> dict[str, list[bytes]]:
     world.join_all()
     world.run(world.level)
     image, latest = _image(world), world.members[1]
-    fetching = Fetching("notes", image_digest(image))
+    fetching = ImageDownload("notes", image_digest(image))
     for _ in range(3):
         part = latest.images.part(fetching.ask())
         found.setdefault("ImageAsk", []).append(encode_gossip(fetching.ask()))

@@ -11,7 +11,7 @@ from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutReque
 from dwcp.wire.watch import LAST, Pull, WatchEvent
 from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.txn import check
-from dwcp_replica.store.watch_events import Seen, look
+from dwcp_replica.store.watch_events import PulledEvents, look
 from replica.store.etcd_twin import Twin
 from replica.store.test_mvcc import ENDS, KEYS, START_MS, STEPS, make, run
 
@@ -57,7 +57,7 @@ def test_a_watch_sees_what_the_twin_saw(
     ]
     assert pages(store, pull, bytes_max, events_max) == wanted
     whole = look(store.keys, pull, bytes_max=2**62, events_max=ALL_EVENTS)
-    assert whole == Seen((max(start - 1, store.revision), LAST), tuple(wanted))
+    assert whole == PulledEvents((max(start - 1, store.revision), LAST), tuple(wanted))
     for filters, kind in ((("NOPUT",), "DELETE"), (("NODELETE",), "PUT")):
         filtered = Pull(0, key, end, pull.after, filters, prev_kv=True)  # type: ignore[arg-type]
         seen = look(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)

@@ -25,11 +25,11 @@ from dwcp_replica.core.effects import (
     ReadAnswer,
     VoiceFound,
 )
-from dwcp_replica.core.epochs.keys import ERASED, ErasedKey, Keys
+from dwcp_replica.core.epochs.keyring import ERASED, ErasedKey, Keys
 from dwcp_replica.core.epochs.mute import Muteness
 from dwcp_replica.core.epochs.past_epochs import PastEpochs, starting_log
 from dwcp_replica.core.phase import Step
-from dwcp_replica.core.raft.state import Draw
+from dwcp_replica.core.raft.driver_state import Draw
 from dwcp_replica.core.state import Core
 from dwcp_replica.core.state_tree import StateTree
 

@@ -53,7 +53,7 @@ def value_of(core: Core, shown: tuple[Seal, ...], ask: int) -> SlotValue | Waiti
         return Invalid("unsafe")
     collected = adoption.collect(core, start)
     match collected:
-        case adoption.Lacking(headers):
+        case adoption.MissingEntries(headers):
             adoption.ask_bodies(core, ask, headers)
             return Waiting(headers)
         case adoption.Worthless(header):

@@ -29,7 +29,7 @@ class Adopted:
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class MissingEntries:
     """The bodies of these entries are missing, or entries before the start of the log."""
 
     headers: tuple[Header, ...]
@@ -47,7 +47,7 @@ class Mistimed:
     """The timestamp of the view's first entry does not fit the entry before."""
 
 
-Outcome = Adopted | Lacking | Worthless | Mistimed
+Outcome = Adopted | MissingEntries | Worthless | Mistimed
 
 
 def adopt(core: Core, branch: Branch, view: int, first: Slot | None = None) -> Outcome:
@@ -72,7 +72,7 @@ def adopt(core: Core, branch: Branch, view: int, first: Slot | None = None) -> O
         if final.term >= view:  # the entry became final after another start of this view
             return Worthless(branch.headers[-1] if branch.headers else own_header(core))
         core.halt(f"the start of a new view lacks entry {core.final}, which is final here")
-        return Lacking(())
+        return MissingEntries(())
     collected = collect(core, branch)
     if not isinstance(collected, Collected):
         return collected
@@ -100,11 +100,11 @@ class Collected:
     stamp_ms: int
 
 
-def collect(core: Core, branch: Branch) -> Collected | Lacking | Worthless:
+def collect(core: Core, branch: Branch) -> Collected | MissingEntries | Worthless:
     """Fetch the missing entries of a branch and check them. Changes nothing."""
     low = max(branch.base.index, core.log.base.index)
     if branch.hash_at(low) is None or core.log.hash_at(low) != branch.hash_at(low):
-        return Lacking(())  # catch-up fetches the entries before the checkpoint
+        return MissingEntries(())  # catch-up fetches the entries before the checkpoint
     slots: list[Slot] = []
     missing: list[Header] = []
     stamp_ms = core.log.stamp_at(low)
@@ -124,7 +124,7 @@ def collect(core: Core, branch: Branch) -> Collected | Lacking | Worthless:
             return Worthless(header)
         stamp_ms = slot.stamp_ms
         slots.append(slot)
-    return Lacking(tuple(missing)) if missing else Collected(slots, stamp_ms)
+    return MissingEntries(tuple(missing)) if missing else Collected(slots, stamp_ms)
 
 
 def body_of(core: Core, header: Header) -> bytes | None:

@@ -100,13 +100,13 @@ def on_commit(core: Core, sender: int, message: Commit) -> None:
         check_final(core)
 
 
-def count_vote(core: Core, sender: int, message: Prepare | Commit, book: VoteSet) -> bool:
+def count_vote(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
     """Check and count a vote. Returns True if it is new."""
     header = message.header
     if header.epoch == core.record.epoch and (header.term != core.view or not core.active):
         keep_early(core, sender, message, header.term)
         return False
-    return tally.count(core, sender, message, book)
+    return tally.count(core, sender, message, votes)
 
 
 def settle(core: Core) -> None:

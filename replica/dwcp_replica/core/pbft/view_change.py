@@ -225,7 +225,7 @@ def lead(core: Core) -> None:
             leave_out(core, header)
         case adoption.Mistimed():
             raise AssertionError("a leader makes its own first entry")
-        case adoption.Lacking(headers):
+        case adoption.MissingEntries(headers):
             adoption.ask_bodies(core, core.me, headers)
             if headers and core.now_ms - core.leading_since_ms > core.timeout_ms() // 2:
                 # an honest member that showed this entry would have sent its body by now
@@ -318,7 +318,7 @@ def try_new_view(core: Core, message: NewView, sender: int) -> bool:
         case adoption.Worthless():
             core.refuse(sender, message, "worthless-entry")
             return False
-        case adoption.Lacking(headers):
+        case adoption.MissingEntries(headers):
             adoption.ask_bodies(core, sender, headers)
             sometimes("a new view waited for bodies")
             return True

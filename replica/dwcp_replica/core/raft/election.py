@@ -36,7 +36,7 @@ from dwcp_replica.core.elections import (
     refs_for,
 )
 from dwcp_replica.core.raft import leader_failure, leader_role, role
-from dwcp_replica.core.raft.state import Campaign
+from dwcp_replica.core.raft.driver_state import Campaign
 from dwcp_replica.core.state import Core
 
 TERM_JUMP_MAX: Final = 2**20

@@ -17,7 +17,7 @@ from dwcp_replica.core.chain import Point, Slot
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.elections import MissingElectionsError
 from dwcp_replica.core.raft import leader_role, role
-from dwcp_replica.core.raft.state import Staged
+from dwcp_replica.core.raft.driver_state import Staged
 from dwcp_replica.core.state import Core
 
 STAGED_MAX: Final = 2 * leader_role.BEHIND_MAX

@@ -15,7 +15,7 @@ from typing import Final
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import ReadAnswer
 from dwcp_replica.core.raft import role
-from dwcp_replica.core.raft.state import PendingRead
+from dwcp_replica.core.raft.driver_state import PendingRead
 from dwcp_replica.core.state import Core
 
 READS_MAX: Final = 4096

@@ -8,7 +8,7 @@ import pytest
 
 from dwcp.wire.records import Protocol
 from dwcp.wire.signing import digest
-from dwcp_replica.core.epochs.keys import ERASED, ErasedKey, Keys
+from dwcp_replica.core.epochs.keyring import ERASED, ErasedKey, Keys
 from replica.core.conversation import Conversation
 from replica.core.epochs.test_epoch_switch import equivocation
 

@@ -1,4 +1,4 @@
-"""Gets an agreed image from whoever has it, part by part (dwcp.crdt.images)."""
+"""Gets an agreed image from whoever has it, part by part (dwcp.crdt.image_transfer)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dwcp.crdt.images import Fetching, WrongImage
+from dwcp.crdt.image_transfer import ImageDownload, WrongImage
 from dwcp.wire.gossip import ImageAsk, ImagePart
 
 PART_S: Final = 5.0
@@ -18,12 +18,12 @@ class ImageFetcher:
 
     def __init__(self, tell: Callable[[int, ImageAsk], None]) -> None:
         self._tell = tell
-        self._now: tuple[int, Fetching, asyncio.Future[bytes]] | None = None
+        self._now: tuple[int, ImageDownload, asyncio.Future[bytes]] | None = None
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
         """The image from the first source that has it; None when none does."""
         for source in sources:
-            fetching = Fetching(document, image)
+            fetching = ImageDownload(document, image)
             whole: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
             self._now = source, fetching, whole
             self._tell(source, fetching.ask())
@@ -52,7 +52,7 @@ class ImageFetcher:
             self._tell(source, fetching.ask())
 
 
-async def _whole(fetching: Fetching, whole: asyncio.Future[bytes]) -> bytes:
+async def _whole(fetching: ImageDownload, whole: asyncio.Future[bytes]) -> bytes:
     """Wait for as long as parts come. Raises TimeoutError, WrongImage."""
     while not whole.done():
         before = fetching.ask().offset

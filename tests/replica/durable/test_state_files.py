@@ -14,7 +14,7 @@ import pytest
 
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.durable.state import StateDirectory
+from dwcp_replica.durable.state_files import StateDirectory
 
 
 def written(directory: StateDirectory, start: int, stop: int) -> bytes:
@@ -147,7 +147,11 @@ def test_a_target_is_remembered(tmp_path: Path) -> None:
 
 def test_a_full_disk_loses_nothing_and_is_got_over(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", "import sys; from replica.durable.test_state import full; full()"],
+        [
+            sys.executable,
+            "-c",
+            "import sys; from replica.durable.test_state_files import full; full()",
+        ],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(p for p in sys.path if p)},
         capture_output=True,

@@ -19,7 +19,7 @@ class WrongImage(Exception):  # noqa: N818 - named as what it is
     """The source does not have this image, or sent different data."""
 
 
-class Fetching:
+class ImageDownload:
     """The download of one image from one source."""
 
     def __init__(self, document: str, image: bytes) -> None:

@@ -12,7 +12,7 @@ from client.crdt.test_frontier import history, merged, random_edit, typed
 from dwcp.crdt import Store
 from dwcp.crdt.frontier import candidate, strands
 from dwcp.crdt.graph import Graph
-from dwcp.crdt.images import Fetching, Images, WrongImage
+from dwcp.crdt.image_transfer import ImageDownload, Images, WrongImage
 from dwcp.wire.frontiers import image_digest
 from dwcp.wire.gossip import IMAGE_PART_BYTES, ImagePart
 
@@ -80,7 +80,7 @@ def served(offset: int, image: bytes = IMAGE) -> ImagePart:
 
 
 def test_an_image_comes_in_parts_each_asked_for() -> None:
-    fetching = Fetching("notes", DIGEST)
+    fetching = ImageDownload("notes", DIGEST)
     found = None
     while found is None:
         ask = fetching.ask()
@@ -100,7 +100,7 @@ def test_an_image_comes_in_parts_each_asked_for() -> None:
 )
 def test_what_is_not_the_agreed_image_is_thrown_away(lie: ImagePart) -> None:
     with pytest.raises(WrongImage):
-        Fetching("notes", DIGEST).take(lie)
+        ImageDownload("notes", DIGEST).take(lie)
 
 
 def test_a_document_serves_the_image_on_which_it_stands_and_no_other() -> None:
@@ -109,9 +109,9 @@ def test_a_document_serves_the_image_on_which_it_stands_and_no_other() -> None:
     store.put(whole)
     images = Images(store)
     image = whole.material(whole.heads).image()
-    fetching = Fetching("notes", image_digest(image))
+    fetching = ImageDownload("notes", image_digest(image))
     assert images.part(fetching.ask()).total == 0
     whole.collect(whole.heads, image)
     assert fetching.take(images.part(fetching.ask())) == image
-    assert images.part(Fetching("notes", bytes(32)).ask()).total == 0
-    assert images.part(Fetching("absent", image_digest(image)).ask()).total == 0
+    assert images.part(ImageDownload("notes", bytes(32)).ask()).total == 0
+    assert images.part(ImageDownload("absent", image_digest(image)).ask()).total == 0
