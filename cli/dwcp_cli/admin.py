@@ -61,7 +61,7 @@ _data = click.option(
 
 @click.group()
 def admin() -> None:
-    """Order something with the cluster's admin key."""
+    """Make changes that need the cluster's admin key."""
 
 
 for _command in (
@@ -78,7 +78,7 @@ for _command in (
 @_data
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
 def refresh(data_dir: Path, timeout_s: float) -> None:
-    """Begin another epoch with the same members and protocol."""
+    """Start a new epoch with the same members and protocol."""
     record = _ordered(data_dir, timeout_s, lambda order: order, lambda _: True)
     click.echo(f"epoch {record.epoch} has begun")
 
@@ -88,7 +88,7 @@ def refresh(data_dir: Path, timeout_s: float) -> None:
 @_data
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
 def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
-    """Run Internet (PBFT) or Datacenter (Raft), and hold it until it is released."""
+    """Run Internet (PBFT) or Datacenter (Raft), and keep that mode until you release it."""
     protocol = MODES.get(mode)
 
     def change(order: AdminSwitch) -> AdminSwitch:
@@ -106,7 +106,7 @@ def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 @admin.command()
 @_data
 def anchor(data_dir: Path) -> None:
-    """Print the present record's hash, signed: whoever was away starts from it."""
+    """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis, signer = genesis_of(data_dir), admin_key(data_dir)
     chain = asyncio.run(newest_chain(genesis, data_dir))
     click.echo(msgspec.json.encode(sign_anchor(genesis, chain.current, signer)).decode())
@@ -223,7 +223,7 @@ def known_of(data_dir: Path) -> tuple[CertifiedRecord, ...]:
     try:
         return stored_records(data_dir)
     except (msgspec.DecodeError, OSError) as error:
-        click.echo(f"warning: {data_dir / EPOCHS_FILE} can not be read: {error}", err=True)
+        click.echo(f"warning: {data_dir / EPOCHS_FILE} cannot be read: {error}", err=True)
         return ()
 
 
@@ -240,7 +240,7 @@ async def follow(
     """
     chain = RecordChain(genesis, Ed25519Verifier())
     if (fault := chain.extend(known)) is not None:
-        click.echo(f"warning: the records that were kept do not hold: {fault}", err=True)
+        click.echo(f"warning: the stored epoch records are not valid: {fault}", err=True)
 
     async def ask(member: Member) -> tuple[Member, bytes | None]:
         path = f"epochs?from={chain.current.epoch}"
@@ -268,9 +268,9 @@ def _take_records(chain: RecordChain, member: Member, body: bytes) -> None:
     try:
         fault = chain.extend(_decode_records(body).records)
     except msgspec.DecodeError as error:
-        fault = f"not the MessagePack of records: {error}"
+        fault = f"invalid MessagePack for epoch records: {error}"
     if fault is not None:
-        click.echo(f"warning: {member.name} shows what does not hold: {fault}", err=True)
+        click.echo(f"warning: {member.name} sent invalid epoch records: {fault}", err=True)
 
 
 def _is_quorum(record: EpochRecord, answered: set[bytes]) -> bool:
@@ -311,7 +311,7 @@ def signed_genesis(data_dir: Path) -> SignedGenesis:
     except OSError:
         _fail(EXIT_NO_CLUSTER, f"no cluster in {data_dir}: name its directory with --data")
     except msgspec.DecodeError as error:
-        _fail(EXIT_NO_CLUSTER, f"the genesis in {data_dir} can not be read: {error}")
+        _fail(EXIT_NO_CLUSTER, f"the genesis in {data_dir} cannot be read: {error}")
     if (problem := check_genesis(signed, Ed25519Verifier())) is not None:
         _fail(EXIT_BROKEN, problem)
     return signed

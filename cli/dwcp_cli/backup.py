@@ -32,7 +32,7 @@ _data = click.option(
     default=Path(".dwcp"),
     show_default="./.dwcp",
     metavar="DIR",
-    help="The local cluster's directory, or what a client mounts.",
+    help="The local cluster's directory, or a client's mounted Secret.",
 )
 _output = click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
 
@@ -54,7 +54,7 @@ class _Hash(click.ParamType[bytes]):
 
 
 _genesis_hash = click.option(
-    "--genesis", type=_Hash(), metavar="HASH", help="Hash of the cluster's genesis: the trust."
+    "--genesis", type=_Hash(), metavar="HASH", help="The genesis hash that you trust."
 )
 
 
@@ -74,7 +74,7 @@ def backup() -> None:
     metavar="DIR",
     help="Where backups lie.",
 )
-@click.option("--keep", type=click.IntRange(min=1), help="Remove all but so many.")
+@click.option("--keep", type=click.IntRange(min=1), help="Number of backups to keep.")
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=60.0)
@@ -133,7 +133,7 @@ async def _create(
                     said.append(str(error))
             if time.monotonic() >= ends_s:
                 raise fetch_backup.NotTakenError(
-                    "no member gave a backup that holds: " + "; ".join(said)
+                    "no member sent a valid backup: " + "; ".join(said)
                 )
             await asyncio.sleep(AGAIN_S)
 
@@ -144,7 +144,7 @@ async def _create(
 @_genesis_hash
 @_output
 def verify(file: Path, data_dir: Path, genesis: bytes | None, output: str) -> None:
-    """Check FILE from the genesis to its last entry; no cluster is asked."""
+    """Check FILE from the genesis to its last entry. Works offline."""
     _show(_checked(file, genesis or genesis_of(data_dir).hash()).row(), output)
 
 
@@ -153,7 +153,7 @@ def verify(file: Path, data_dir: Path, genesis: bytes | None, output: str) -> No
 @click.option("--genesis", type=_Hash(), metavar="HASH", required=True)
 @click.option("--listen", default="127.0.0.1:7430", show_default=True, metavar="HOST:PORT")
 def serve(file: Path, genesis: bytes, listen: str) -> None:
-    """Check FILE, then serve it to the members of a cluster that begins from it."""
+    """Check FILE, then serve it to the members of a cluster that is restored from it."""
     taken = _checked(file, genesis)
     host, _, port = listen.rpartition(":")
     if not port.isdecimal():

@@ -147,7 +147,7 @@ def _key(number: int) -> bytes:
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, show_default=True)
 @click.option("--warmup", "warmup_s", type=click.FloatRange(0, 60), default=1.0, show_default=True)
 @click.option("--keys", type=click.IntRange(1, 1_000_000), default=1000, show_default=True)
-@click.option("--serializable", is_flag=True, help="Reads may be old: f+1 equal replies.")
+@click.option("--serializable", is_flag=True, help="Allow stale reads: f+1 equal replies.")
 @click.option("--no-fold", is_flag=True, help="One operation in each envelope.")
 @click.option("-o", "--output", type=click.Choice(["simple", "json"]), default="simple")
 @click.option(
@@ -172,7 +172,7 @@ def bench(
     serializable: bool,
     no_fold: bool,
 ) -> None:
-    """Load the cluster with KIND and print operations a second and latencies.
+    """Load the cluster with KIND and print operations per second and latencies.
 
     Writes keys that begin with "dwcp-bench/". Exit code 1 when there were errors.
     """

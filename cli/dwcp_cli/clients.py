@@ -24,7 +24,7 @@ def client() -> None:
 @client.command("list")
 @DATA
 def show(data_dir: Path) -> None:
-    """Print names and public keys, as the newest epoch has them."""
+    """Print the names and public keys of the current clients."""
     from dwcp_operator.local.control import newest_record
 
     for one in run(data_dir, newest_record).clients:
@@ -78,7 +78,7 @@ def _check_rights(layout: Layout) -> None:
     try:
         names = asyncio.run(limited())
     except DWCPError as error:
-        raise RefusedChangeError(f"the present rights of clients cannot be read: {error}") from None
+        raise RefusedChangeError(f"the current rights of clients cannot be read: {error}") from None
     if names:
         raise RefusedChangeError(
             f"the rights of {', '.join(names)} were not set in the manifest, and would be lost: "

@@ -63,7 +63,7 @@ class _PortOrOff(click.ParamType[int | None]):
         if text == "off":
             return None
         if not (text.isascii() and text.isdigit() and 0 < int(text) < 65536):
-            self.fail(f"{value!r} is no port: write a number such as 2379, or off", param, ctx)
+            self.fail(f"{value!r} is not a port: write a number such as 2379, or off", param, ctx)
         return int(text)
 
 
@@ -103,7 +103,7 @@ def _fail(message: str, code: int) -> NoReturn:
     type=_Seconds(),
     default="60s",
     show_default=True,
-    help="How long the cluster may take until it is available.",
+    help="How long to wait for the cluster to become available.",
 )
 @click.option(
     "--gateway",
@@ -300,7 +300,7 @@ def _open(data_dir: Path) -> Layout:
     type=click.Choice(["table", "json"]),
     default="table",
     show_default=True,
-    help="table to read, json to process.",
+    help="Output format: table, or json for scripts.",
 )
 @click.pass_context
 def status(
@@ -313,7 +313,7 @@ def status(
     """
     data_given = context.get_parameter_source("data_dir") is click.core.ParameterSource.COMMANDLINE
     if cluster is not None and data_given:
-        raise click.UsageError("--cluster looks at Kubernetes and --data at this machine: give one")
+        raise click.UsageError("--cluster is for Kubernetes and --data for this machine: give one")
     tree = _remote_tree(cluster, namespace) if cluster is not None else _local_tree(data_dir)
     if output == "json":
         click.echo(json.dumps(tree, indent=2))

@@ -25,7 +25,7 @@ EXIT_NO_ANSWER: Final = 4
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 4 no answer, nothing was "
-    "sent; 5 whether it was executed is not known."
+    "sent; 5 unknown whether it was executed."
 )
 
 _T = TypeVar("_T")
@@ -100,7 +100,7 @@ def options(command: _Command) -> _Command:
 @click.argument("key")
 @click.argument("value")
 @click.option("--lease", type=LEASE_ID, default="0", help="Attach it to this lease (hexadecimal).")
-@click.option("--prev-kv", is_flag=True, help="Print the pair that was there before.")
+@click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
 @options
 def put(
     key: str,
@@ -153,7 +153,7 @@ def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float
 def delete(
     key: str, *, prefix: bool, prev_kv: bool, data_dir: Path, output: str, timeout_s: float
 ) -> None:
-    """Delete KEY and print how many keys that were."""
+    """Delete KEY and print the number of deleted keys."""
 
     async def run(client: Client) -> DeleteResult:
         return await client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv)

@@ -184,7 +184,7 @@ class Cluster:
         """Signal a member; returns the process id it had."""
         pid = (await self.member(name))["pid"]
         if pid is None:
-            raise DemoFailedError(f"{name} does not run, it can not be stopped")
+            raise DemoFailedError(f"{name} is not running, so it cannot be stopped")
         os.kill(pid, number)
         return int(pid)
 

@@ -59,7 +59,7 @@ def options(command: _Command) -> _Command:
             default=Path(".dwcp"),
             show_default="./.dwcp",
             metavar="DIR",
-            help="Where genesis, client key and the offline copy lie.",
+            help="Directory with the genesis, the client key and the offline copy.",
         ),
     ):
         command = option(command)
@@ -68,12 +68,12 @@ def options(command: _Command) -> _Command:
 
 @click.group()
 def doc() -> None:
-    """Documents that several people edit at once, offline too, and that merge."""
+    """Read and edit shared documents. Concurrent and offline edits merge."""
 
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
-@click.option("--offline", is_flag=True, help="Show what is here, without asking anybody.")
+@click.option("--offline", is_flag=True, help="Show the local copy, without connecting.")
 @options
 def get(
     name: str, *, offline: bool, data_dir: Path, timeout_s: float, via: tuple[str, ...]
@@ -100,7 +100,7 @@ def get(
 @click.option("--discard", "discards", multiple=True, metavar="PATH=JSON")
 @click.option("--increment", "increments", multiple=True, metavar="PATH=NUMBER")
 @click.option("--remove", "removes", multiple=True, metavar="PATH", help="Remove a key of a map.")
-@click.option("--offline", is_flag=True, help="Keep it here; the next command sends it.")
+@click.option("--offline", is_flag=True, help="Save locally; the next command sends it.")
 @options
 def edit(
     name: str,
@@ -134,7 +134,7 @@ def edit(
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
-@click.option("--count", type=click.IntRange(min=1), help="End after this many versions.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many versions.")
 @options
 def watch(
     name: str, *, count: int | None, data_dir: Path, timeout_s: float, via: tuple[str, ...]
@@ -159,7 +159,7 @@ def watch(
 @click.argument("name")
 @options
 def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print the conflicts of document NAME: concurrent values that nobody wrote over yet."""
+    """Print the conflicts of document NAME: concurrent values that are not resolved yet."""
 
     async def run(client: Client) -> None:
         found = client.doc(name)
@@ -180,7 +180,7 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
 @click.argument("name")
 @options
 def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print what a member tells of conflicts of document NAME, as JSON.
+    """Print one member's conflict history of document NAME, as JSON.
 
     What waits for people, what became of the others and how long it took, and the share that each
     strategy resolved.
@@ -196,7 +196,7 @@ def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 @doc.command(epilog=EPILOG)
 @options
 def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print the agreed strategies that show conflicts, one as a line of JSON."""
+    """Print the agreed conflict strategies, one line of JSON each."""
 
     async def run(client: Client) -> None:
         settings = await client.document_settings(timeout_ms=int(timeout_s * 1000))
@@ -216,7 +216,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 def settle(
     name: str, path: str, value: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Decide the conflict at PATH of document NAME: write JSON over all its values."""
+    """Resolve the conflict at PATH of document NAME: replace all its values with JSON."""
     decided = _json(value)
 
     async def run(client: Client) -> None:

@@ -65,7 +65,7 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: st
 def verify(
     data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None, output: str
 ) -> None:
-    """Check every proof in FILE, and the epoch records that it rests on; no cluster is asked."""
+    """Check every proof in FILE, and the epoch records that it depends on. Works offline."""
     chain = RecordChain(_genesis(genesis or data_dir / GENESIS_FILE), Ed25519Verifier())
     if genesis is None:
         _extend(chain, _stored_records(data_dir), str(data_dir / EPOCHS_FILE))
@@ -103,7 +103,7 @@ def _stored_records(data_dir: Path) -> tuple[CertifiedRecord, ...]:
 
 def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], where: str) -> None:
     if (fault := chain.extend(records)) is not None:
-        _fail(f"the epoch records in {where} do not hold: {fault}", EXIT_PROVES_NOTHING)
+        _fail(f"the epoch records in {where} are not valid: {fault}", EXIT_PROVES_NOTHING)
 
 
 def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:

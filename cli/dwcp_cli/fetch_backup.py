@@ -80,7 +80,7 @@ def check(path: Path, genesis: bytes) -> VerifiedBackup:
     except (BackupFaultError, BackupDamagedError) as error:
         raise NotTakenError(f"{path} does not hold: {error}") from None
     except OSError as error:
-        raise NotTakenError(f"{path} can not be read: {error.strerror}") from None
+        raise NotTakenError(f"{path} cannot be read: {error.strerror}") from None
     assert found.origin is not None, "a whole backup was read"
     if found.origin.genesis != genesis:
         raise NotTakenError(
@@ -105,7 +105,7 @@ async def take(
         taken = check(making, genesis.hash())
         making.replace(path)
     except OSError as error:
-        raise NotTakenError(f"{path} can not be written: {error.strerror}") from None
+        raise NotTakenError(f"{path} cannot be written: {error.strerror}") from None
     finally:
         making.unlink(missing_ok=True)
     return VerifiedBackup(path, taken.origin, taken.revision, taken.records, taken.size_bytes)

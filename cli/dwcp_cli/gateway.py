@@ -95,18 +95,18 @@ class Options:
 @click.option(
     "--tls-client-authority",
     type=_FILE,
-    help="Let in only who shows a certificate that this authority vouches for, PEM.",
+    help="Require a client certificate signed by this certificate authority, PEM.",
 )
 @click.option(
     "--probes",
     type=Address(),
-    help="Where to answer /livez, /readyz and /metrics, in plain HTTP and to everybody.",
+    help="Where to answer /livez, /readyz and /metrics, in plain HTTP without a login.",
 )
 @click.option(
     "--users",
     type=_FILE,
-    help="Who may come in, and as which client: lines of `dwcp gateway-user`. Without it whoever "
-    "reaches the gateway acts as its own client.",
+    help="The user file, with lines from `dwcp gateway-user`. Without it, anyone who "
+    "reaches the gateway has its client's permissions.",
 )
 def gateway(
     data_dir: Path,
@@ -226,10 +226,10 @@ def _status_in(data_dir: Path) -> Status:
 
 @click.command()
 @click.argument("name")
-@click.option("--client", required=True, help="The cluster's client as which the user acts.")
-@click.option("--certificate", is_flag=True, help="No password: the user shows a certificate.")
+@click.option("--client", required=True, help="The client whose permissions the user gets.")
+@click.option("--certificate", is_flag=True, help="No password: the user has a certificate.")
 def gateway_user(name: str, client: str, certificate: bool) -> None:
-    """Print a line for the file of `dwcp gateway --users`; the password is asked for, or read."""
+    """Print a line for the gateway's user file. Prompts for the password, or reads stdin."""
     from dwcp.gateway.logins import BadUsersError, User, read_users
     from dwcp.gateway.passwords import hash_password
 
@@ -248,5 +248,5 @@ def _password() -> str:
         return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
     given = sys.stdin.readline().rstrip("\n")
     if not given:
-        raise click.UsageError("write the password into the standard input")
+        raise click.UsageError("pass the password on standard input")
     return given

@@ -13,7 +13,7 @@ from dwcp_cli.data import EXIT_HELP, LEASE_ID, lease_text, options, print_json, 
 
 @click.group()
 def lease() -> None:
-    """Make, keep, list and end leases. A lease's keys go with it."""
+    """Create, renew, list and revoke leases. When a lease ends, its keys are deleted."""
 
 
 @lease.command(epilog=EXIT_HELP)
@@ -36,7 +36,7 @@ def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
 @options
 def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
-    """End a lease and delete its keys."""
+    """Revoke a lease and delete its keys."""
 
     async def run(client: Client) -> Header:
         return await client.lease_revoke(lease_id)
@@ -52,7 +52,7 @@ def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> N
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
 @options
 def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
-    """Give a lease its whole time again, once."""
+    """Renew a lease once, for its full time to live."""
 
     async def run(client: Client) -> LeaseResult:
         return await client.lease_keep_alive(lease_id)
@@ -71,7 +71,7 @@ def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) 
 @click.option("--keys", is_flag=True, help="Print its keys too.")
 @options
 def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeout_s: float) -> None:
-    """Print how long a lease still has."""
+    """Print a lease's remaining time to live."""
 
     async def run(client: Client) -> LeaseStanding:
         return await client.lease_time_to_live(lease_id, keys=keys)

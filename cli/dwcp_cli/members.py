@@ -55,7 +55,7 @@ def add(count: int, data_dir: Path, timeout_s: float) -> None:
 @DATA
 @TIMEOUT
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
-    """Remove members for good. Their keys are erased, and their names are never used again."""
+    """Remove members permanently. Their keys are erased, and their names are never reused."""
     _change_members(data_dir, names, -len(names), timeout_s)
 
 
@@ -64,7 +64,7 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @DATA
 @TIMEOUT
 def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
-    """Replace members, such as one whose disk fails, by new ones."""
+    """Replace members with new ones, for example after a disk failure."""
     _change_members(data_dir, names, 0, timeout_s)
 
 

@@ -48,9 +48,7 @@ class Sites(Struct, forbid_unknown_fields=True):
     "-f", "--file", required=True, type=click.Path(path_type=Path, dir_okay=False), help="Sites."
 )
 @click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
-@click.option(
-    "--measure", is_flag=True, help="Beside it: the real engine over such links, simulated."
-)
+@click.option("--measure", is_flag=True, help="Also simulate the real engine over these links.")
 def predict(file: Path, output: str, *, measure: bool) -> None:
     """Predict the latency of every protocol and every leader, from a file of sites.
 
@@ -58,7 +56,7 @@ def predict(file: Path, output: str, *, measure: bool) -> None:
     """
     sites = _load(file)
     if measure and sites.client is None:
-        _fail(f"{file}: what is measured is a client's answer: write client: and its site")
+        _fail(f"{file}: latency is measured at a client: write client: and its site")
     found = _predictions(file, sites)
     rows = [_row(sites, p, _measured(sites, p) if measure else None) for p in found]
     if output == "json":
@@ -100,7 +98,7 @@ def _load(file: Path) -> Sites:
     try:
         return msgspec.yaml.decode(file.read_bytes(), type=Sites)
     except OSError as error:
-        _fail(f"{file}: {error.strerror}: name a file of sites, as examples/sites.yaml is")
+        _fail(f"{file}: {error.strerror}: name a file of sites, such as examples/sites.yaml")
     except msgspec.DecodeError as error:
         _fail(f"{file}: {error}: see examples/sites.yaml")
 

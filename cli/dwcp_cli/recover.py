@@ -67,16 +67,16 @@ class Left:
     type=_directory,
     required=True,
     metavar="DIR",
-    help="A new directory, for the cluster that goes on.",
+    help="A new directory, for the recovered cluster.",
 )
 @click.option(
     "--lose-above",
     type=click.IntRange(min=0),
     metavar="INDEX",
-    help="Confirm that what stands above this entry may be lost.",
+    help="Accept that entries after this index may be lost.",
 )
 def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
-    """Begin anew from what survivors can prove, when a quorum is lost for good.
+    """Recover a cluster that has permanently lost its quorum, from the surviving members.
 
     Without --lose-above it only says what would be lost. It prepares the new directory, with the
     same keys; `dwcp up` starts it. Members that are lost must never come back.
@@ -135,7 +135,7 @@ async def _survivors(
                     present.append(name)
                     best = _further(best, taken)
     if best is None:
-        raise fetch_backup.NotTakenError("no survivor gave a backup that holds: " + "; ".join(said))
+        raise fetch_backup.NotTakenError("no survivor sent a valid backup: " + "; ".join(said))
     _refuse_quorum(chain, present, best)
     gone = tuple(m.name for m in chain.current.members if m.name not in present)
     return Left(tuple(present), gone, best)

@@ -38,7 +38,9 @@ def commit() -> str:
 
 @click.group(name="sim", invoke_without_command=True)
 @click.option("--seed", type=int, help="The run's seed (default: a new one).")
-@click.option("--count", default=1, show_default=True, help="Runs, with this seed and the next.")
+@click.option(
+    "--count", default=1, show_default=True, help="Number of runs, with consecutive seeds."
+)
 @click.option("--replicas", type=REPLICAS, help="Number of members (default: chosen by the seed).")
 @click.option("--operations", default=20, show_default=True, help="Client operations in a run.")
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
@@ -111,7 +113,7 @@ def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Sc
     if not scenario.is_bearable:
         trusting = "" if scenario.trust == "Byzantine" else " and no liar"
         raise click.UsageError(
-            f"members {sorted(scenario.faulty)} would be faulty, and {scenario.n} replicas bear "
+            f"members {sorted(scenario.faulty)} would be faulty, and {scenario.n} replicas allow "
             f"{scenario.bearable}{trusting}: leave faults or liars out"
         )
     return scenario

@@ -19,8 +19,8 @@ from dwcp_cli.data import EXIT_HELP, in_json, interval, options, with_client
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @click.option("--rev", "revision", type=click.IntRange(min=0), default=0, help="Begin there.")
-@click.option("--prev-kv", is_flag=True, help="Print what was there before, too.")
-@click.option("--count", type=click.IntRange(min=1), help="End after this many events.")
+@click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many events.")
 @options
 def watch(
     key: str,
@@ -35,7 +35,7 @@ def watch(
 ) -> None:
     """Print every change of KEY: its kind, the key and the value, each on a line.
 
-    Ends with Ctrl-C. --timeout is for the beginning only.
+    Stop with Ctrl-C. --timeout applies only to starting the watch.
     """
 
     async def run(client: Client) -> None:

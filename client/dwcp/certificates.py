@@ -77,7 +77,7 @@ class Renewed:
             context = self.files.context()
         except OSError as error:  # ssl.SSLError is one
             if str(error) != self._told:
-                _log.warning("%s can not be used yet: %s", self.files.certificate, error)
+                _log.warning("%s cannot be used yet: %s", self.files.certificate, error)
             self._told = str(error)
             return False
         self._stamps, self.context, self._told = stamps, context, None
@@ -87,7 +87,7 @@ class Renewed:
 def renewing_context(files: TlsFiles) -> ssl.SSLContext:
     """A server's context that follows its files from one handshake to the next.
 
-    Raises OSError or ssl.SSLError when they can not be used now.
+    Raises OSError or ssl.SSLError when they cannot be used now.
     """
     renewed = Renewed(files)
     outer = files.context()
@@ -112,7 +112,7 @@ class FollowedAuthority(ssl.SSLContext):
 
     @classmethod
     def follow(cls, file: Path) -> FollowedAuthority:
-        """Raises OSError or ssl.SSLError when the file can not be used."""
+        """Raises OSError or ssl.SSLError when the file cannot be used."""
         context = cls(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context._file, context._stamp = file, _stamp(file)
@@ -127,5 +127,5 @@ class FollowedAuthority(ssl.SSLContext):
                 self.load_verify_locations(self._file)
                 self._stamp = stamp
         except OSError as error:
-            _log.warning("%s can not be used now: %s", self._file, error)
+            _log.warning("%s cannot be used now: %s", self._file, error)
         return super().wrap_bio(*arguments, **named)

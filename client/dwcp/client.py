@@ -83,7 +83,7 @@ class Client(Calls):
         self._core = SessionCore(genesis, key, verifier, limits, seed)
         if (fault := self._core.learn(records, 0)) is not None:
             raise errors.BadCluster(
-                f"the epochs that are known of this cluster do not hold: {fault}"
+                f"the stored epoch records of this cluster are not valid: {fault}"
             )
         self._key = key
         self._gone = revoked(self._core.checker.records.current, key.public_key)
@@ -395,7 +395,7 @@ class Client(Calls):
         """Nothing here ends by itself: when it does, every caller must hear of it."""
         if task.cancelled():
             return
-        self._failure = task.exception() or RuntimeError("it ended by itself")
+        self._failure = task.exception() or RuntimeError("it stopped unexpectedly")
         _log.critical("the client failed: task %s ended", task.get_name(), exc_info=self._failure)
         for ticket in list(self._futures):
             self._fail(ticket, self._failed())
@@ -409,7 +409,9 @@ class Client(Calls):
         self._watches.fail(gone)
 
     def _failed(self) -> errors.ClientFailed:
-        error = errors.ClientFailed(f"this client can not go on: {self._failure!r}; make a new one")
+        error = errors.ClientFailed(
+            f"this client cannot continue: {self._failure!r}; make a new one"
+        )
         error.__cause__ = self._failure
         return error
 

@@ -117,8 +117,8 @@ class Connection(Generic[Said]):
             await asyncio.sleep(wait_ms * _draw.uniform(0.5, 1.0) / 1000)
 
     def gone(self) -> None:
-        """The replica is no member any more: nobody runs this connection."""
-        self.problem = "no member any more"
+        """The replica is no longer a member: nobody runs this connection."""
+        self.problem = "no longer a member"
         if self.up:
             self._change(up=False)
 

@@ -80,7 +80,7 @@ def successor_fault(
     if record.epoch != previous.epoch + 1 or record.previous != previous.hash():
         return f"record {record.epoch} does not follow record {previous.epoch}"
     if (record.cluster_id, record.admin) != (genesis.cluster_id, genesis.admin):
-        return f"record {record.epoch} is of another cluster"
+        return f"record {record.epoch} belongs to another cluster"
     if record.start_index < previous.start_index or record.leader >= len(record.members):
         return f"record {record.epoch} contradicts itself"
     if any(m >= len(record.members) for m in record.barred) or record.leader in record.barred:
@@ -91,7 +91,7 @@ def successor_fault(
     members = previous.members
     voters = [vote.member for vote in certified.votes]
     if len(set(voters)) != len(voters) or any(voter >= len(members) for voter in voters):
-        return f"record {record.epoch} has votes of strangers, or one member's twice"
+        return f"record {record.epoch} has votes of non-members, or duplicate votes"
     if len(voters) < quorum(len(members), previous.trust):
         return f"record {record.epoch} has {len(voters)} votes, fewer than a quorum"
     for vote in certified.votes:

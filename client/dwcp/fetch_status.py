@@ -41,7 +41,7 @@ async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member)
         raise NoReportError("no answer in time") from None
     except (aiohttp.ClientError, ValueError) as error:
         refused = isinstance(error, aiohttp.ClientConnectorError)
-        raise NoReportError("not reachable" if refused else "its answer broke off") from None
+        raise NoReportError("not reachable" if refused else "its answer was cut short") from None
     message = scope_of(genesis, genesis).signing_bytes("status", nonce + body)
     if not Ed25519Verifier.check(member.identity, message, signature):
         raise NoReportError("starting" if not signature else "its report has a wrong signature")

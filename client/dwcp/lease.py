@@ -65,7 +65,7 @@ class KeptLease:
         try:
             await self._calls.lease_revoke(self.id, timeout_ms=self.ttl_s * 1000)
         except errors.DWCPError as refused:
-            _log.warning("lease %d was not revoked and ends by itself: %s", self.id, refused)
+            _log.warning("lease %d was not revoked and will expire: %s", self.id, refused)
 
     async def _keep(self) -> None:
         every_s = self.ttl_s / RENEWALS_PER_TTL

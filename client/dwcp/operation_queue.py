@@ -151,7 +151,7 @@ class OperationQueue:
 def _encoded(operations: Sequence[Operation]) -> tuple[tuple[msgspec.Raw, ...], int]:
     """The bytes of each, and their number. Raises Refused when no replica would take them."""
     if not operations:
-        raise Refused(INVALID_ARGUMENT, "a group of no operations can not be sent: give one")
+        raise Refused(INVALID_ARGUMENT, "cannot send an empty group: give one operation or more")
     if len(operations) > MAX_ENVELOPE_OPERATIONS:
         raise Refused(
             INVALID_ARGUMENT,

@@ -329,14 +329,14 @@ class WatchCore:
         """Add what a member signed to its claims; a claim that can not be true is a lie."""
         if page.compact_revision:
             if page.compact_revision <= claims.after[0]:
-                self._convict(member, "spoke of a compaction below what it was asked for")
+                self._convict(member, "reported a compaction below the requested revision")
             claims.compact_revision = page.compact_revision
             self._restart_part(claims)
             return None
         try:
             events = decode_events(page.events)
         except msgspec.DecodeError:
-            return self._convict(member, "signed a page of events that are none")
+            return self._convict(member, "signed a page of malformed events")
         problem = _fault(watch, claims, page, events)
         if problem is not None:
             return self._convict(member, problem)
@@ -350,7 +350,7 @@ class WatchCore:
         if claims.part and claims.part[0].kv.mod_revision <= claims.whole:
             self._close_part(watch, claims)
         if claims.part_bytes > REVISION_BYTES_MAX:
-            self._convict(member, "told more of one revision than anybody can have written")
+            self._convict(member, "sent more events than one revision can have")
         return None
 
     @staticmethod
@@ -435,16 +435,16 @@ def _fault(
 ) -> str | None:
     """Why an honest member can not have signed these events as an answer to its pull."""
     if page.upto < claims.after:
-        return "told less than it was asked for"
+        return "sent less than was requested"
     before = claims.after[0] + (claims.after[1] == LAST)
     for event in events:
         key, revision = event.kv.key, event.kv.mod_revision
         if not before <= revision <= page.upto[0]:
-            return "told events out of their order"
+            return "sent events out of order"
         before = revision
         covered = key == watch.key if not watch.range_end else key >= watch.key
         if not covered or (watch.range_end not in (b"", b"\0") and key >= watch.range_end):
-            return "told events of keys that are not watched"
+            return "sent events of keys that are not watched"
     return None
 
 

@@ -168,7 +168,7 @@ class WebSocket(asyncio.Protocol):
 
     def _beat(self) -> None:
         if not self._heard:
-            self._end(TimeoutError(f"it has said nothing for {2 * HEARTBEAT_S:g} s"))
+            self._end(TimeoutError(f"it has been silent for {2 * HEARTBEAT_S:g} s"))
             return
         self._heard = False
         if self._core.state is State.OPEN:

@@ -25,7 +25,7 @@ EXIT_REFUSED = 78
     "--image-pull-policy",
     envvar="DWCP_IMAGE_PULL_POLICY",
     type=click.Choice(["Always", "IfNotPresent", "Never"]),
-    help="Pull policy of members; Kubernetes decides when absent.",
+    help="Pull policy of members; by default Kubernetes decides.",
 )
 @click.option(
     "--namespaces",
@@ -38,7 +38,7 @@ EXIT_REFUSED = 78
     envvar="DWCP_VOLUME_ACCESS_MODE",
     type=click.Choice(get_args(AccessMode)),
     default="ReadWriteOnce",
-    help="Access mode of new volumes; ReadWriteOncePod where the driver has it.",
+    help="Access mode of new volumes; ReadWriteOncePod if the driver supports it.",
 )
 @click.option("--identity", envvar="DWCP_IDENTITY", required=True, help="Names this process.")
 @click.option("--lease-namespace", envvar="DWCP_LEASE_NAMESPACE", required=True)

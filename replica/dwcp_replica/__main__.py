@@ -124,20 +124,20 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--token-file",
     type=_FILE,
-    help="One-time token that ties this member to whoever started it.",
+    help="One-time token that ties this member to its operator.",
 )
 @click.option("--client-tls", is_flag=True, help="TLS for clients, with the member's certificate.")
 @click.option("--client-tls-certificate", type=_FILE, help="Another certificate, PEM.")
 @click.option("--client-tls-key", type=_FILE, help="The key of that certificate, PEM.")
 @click.option("--log-format", type=click.Choice(get_args(LogFormat)), default="json")
-@click.option("--machine", help="MODULE:CLASS of a state machine of one's own.")
+@click.option("--machine", help="MODULE:CLASS of a custom state machine.")
 @click.option(
     "--log-bytes",
     type=click.IntRange(min=1),
     default=LOG_BYTES_MIN,
-    help="Log kept before a snapshot is made and it is cut.",
+    help="Log size that triggers a snapshot and truncation.",
 )
-@click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to begin from.")
+@click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to restore.")
 @click.option("--features", default=",".join(sorted(USUAL)), help="Parts of mode detection.")
 @click.option("--test-strategy", hidden=True)
 def _command(

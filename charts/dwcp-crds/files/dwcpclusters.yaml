@@ -1484,11 +1484,11 @@ spec:
     - name: Epoch
       type: integer
       jsonPath: .status.epoch
-      description: The epoch in force
+      description: The current epoch
     - name: View
       type: integer
       jsonPath: .status.view
-      description: The view in force
+      description: The current view
     - name: Primary
       type: string
       jsonPath: .status.primary

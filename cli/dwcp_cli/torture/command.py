@@ -29,7 +29,7 @@ NAME: Final = "torture"
 
 @click.command()
 @click.option("--minutes", type=click.FloatRange(min=0.1), default=10.0, show_default=True)
-@click.option("--seed", type=click.IntRange(min=0), help="Draw the same faults again.")
+@click.option("--seed", type=click.IntRange(min=0), help="Repeat the faults of an earlier run.")
 @click.option(
     "--replicas",
     type=click.Choice(["3", "4", "5", "7", "10"]),

@@ -155,7 +155,7 @@ class Run:
             self._add(HISTORY, line)
         if report.liars is not None:
             self.result.faults += (
-                f"{name} was taken for a liar, and is none"
+                f"{name} was wrongly accused of lying"
                 for name in report.liars
                 if name not in self._cluster.liars
             )

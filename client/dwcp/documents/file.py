@@ -44,7 +44,7 @@ Marks = tuple[tuple[float, bytes], ...]
 
 
 class DocumentFileError(Exception):
-    """The file can not be read, written or synced; what it holds beyond the last commit is lost."""
+    """The file cannot be read, written or synced; what it holds beyond the last commit is lost."""
 
 
 class DocumentFileFull(DocumentFileError):  # noqa: N818 - a state that passes
@@ -208,16 +208,16 @@ def _faults(path: Path) -> Iterator[None]:
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
             raise DocumentFileFull(f"no room for documents in {path}") from error
-        raise DocumentFileError(f"the documents in {path} can not be used: {error}") from error
+        raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
     except (msgspec.DecodeError, OSError) as error:
-        raise DocumentFileError(f"the documents in {path} can not be used: {error}") from error
+        raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
 
 
 def _locked(path: Path) -> int:
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
-        raise DocumentFileError(f"can not open {path}: {error}") from error
+        raise DocumentFileError(f"cannot open {path}: {error}") from error
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

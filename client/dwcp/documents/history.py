@@ -52,4 +52,4 @@ async def told(hooks: Hooks, document: str, via: Collection[str] | None) -> dict
             if isinstance(said, dict):
                 return said
             reasons.append(said)
-    raise errors.TimedOut(f"no member tells of its conflicts: {'; '.join(reasons)}")
+    raise errors.TimedOut(f"no member reports its conflicts: {'; '.join(reasons)}")

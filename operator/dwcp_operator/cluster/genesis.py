@@ -209,7 +209,7 @@ class Genesis:
         if (found.cluster, found.namespace) != (metadata.name, metadata.namespace):
             return f"it is of {found.namespace}/{found.cluster}"
         if any(not m.name.startswith(f"{metadata.name}-") for m in found.members):
-            return "its members are others"
+            return "its members are different"
         return None
 
 

@@ -72,7 +72,7 @@ class MemberChanges:
     def _new(self, name: str) -> Member:
         shown = self._observer.identities.get(name)
         if shown is None:
-            raise ProbeError(f"{name} has not shown who it is")
+            raise ProbeError(f"{name} has not sent its identity")
         peer, client = self._platform.addresses(name)
         return Member(name, shown.identity, shown.certificate, peer, client)
 

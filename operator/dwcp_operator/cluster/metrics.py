@@ -17,7 +17,7 @@ class OperatorMetrics:
         self._registry = CollectorRegistry()
         self.rounds = Histogram(
             "dwcp_operator_reconcile_seconds",
-            "How long a round of looking, planning and acting took",
+            "Duration of a reconcile round",
             ["kind"],
             buckets=_BUCKETS,
             registry=self._registry,
@@ -47,10 +47,12 @@ class OperatorMetrics:
             registry=self._registry,
         )
         self.clusters = Gauge(
-            "dwcp_operator_clusters", "Resources that are looked after", registry=self._registry
+            "dwcp_operator_clusters", "Resources that the operator manages", registry=self._registry
         )
         self.backups = Gauge(
-            "dwcp_operator_backups", "DWCPBackups that are looked after", registry=self._registry
+            "dwcp_operator_backups",
+            "DWCPBackups that the operator manages",
+            registry=self._registry,
         )
         self.leads = Gauge(
             "dwcp_operator_leader",

@@ -239,10 +239,10 @@ async def next_key(probe: Probe, genesis: EpochRecord, record: EpochRecord, admi
     except ProbeError as error:
         raise ProbeError(f"{probe.name} makes no key: {error}") from None
     except msgspec.DecodeError as error:
-        raise ProbeError(f"{probe.name} shows a key that can not be read: {error}") from None
+        raise ProbeError(f"{probe.name} shows a key that cannot be read: {error}") from None
     problem = shown_fault(record, scope, request, shown, Ed25519Verifier())
     if problem is not None:
-        raise ProbeError(f"the key that {probe.name} shows does not hold: {problem}")
+        raise ProbeError(f"the key that {probe.name} sent is not valid: {problem}")
     return shown.identity
 
 

@@ -161,7 +161,7 @@ class Granter:
         held: dict[str, Access | None] = {}
         for name, result in zip(names, answer.results, strict=True):
             if not isinstance(result, AccessGetResponse):
-                raise BrokenAnswer(f"what {name} may do is not told: {result!r:.100}")
+                raise BrokenAnswer(f"what {name} may do is unknown: {result!r:.100}")
             held[name] = result.access
         index = answer.header.index
         seen = [_status(name, held[name], index) for name in sorted(wanted)]

@@ -117,14 +117,14 @@ class BackupReconciler:
         return LOOK_S
 
     async def _start(self, raw: Object, wanted: DWCPBackup) -> str | None:
-        """Make an attempt's permit and Pod; why it can not be made, or None."""
+        """Make an attempt's permit and Pod; why it cannot be made, or None."""
         found = await self._writer.api.get(CLUSTER, self._namespace, wanted.spec.cluster)
         if found is None:
             return f"there is no DWCPCluster {wanted.spec.cluster} in this namespace"
         try:
             subject = subject_of(found)
         except UnreadableError as error:
-            return f"DWCPCluster {wanted.spec.cluster} can not be read: {error}"
+            return f"DWCPCluster {wanted.spec.cluster} cannot be read: {error}"
         client = subject.client_secret(subject.cluster.spec.clients[0])
         admin = await self._writer.api.get(SECRET, self._namespace, subject.admin_secret)
         genesis = (found.get("status") or {}).get("genesisHash")

@@ -169,7 +169,7 @@ class Gateways:
             made = renewed(data, by, name, hosts, self._now())
             if made is not None:
                 await self._writer.ensure(snapshot, secrets.certificate(subject, secret, made))
-                note = f"a certificate is made: Secret {secret}"
+                note = f"created a certificate: Secret {secret}"
                 await self._events.post(subject, EventReason.CERTIFICATE_MADE, note)
 
 
@@ -193,5 +193,5 @@ def _authority_of(snapshot: Snapshot) -> Authority | None:
     except (ValueError, TypeError) as error:
         raise StoreError(
             f"the Secret {name} with the gateways' authority is damaged ({error}): "
-            "restore it, or delete it so that another is made"
+            "restore it, or delete it to get a new one"
         ) from None

@@ -32,7 +32,7 @@ class Health:
     def hindrance(self) -> str | None:
         """Why it can not do its work now."""
         if self.contact_age_s > CONTACT_S_MAX:
-            return f"no word from the API server for {self.contact_age_s:.0f} s"
+            return f"no response from the API server for {self.contact_age_s:.0f} s"
         return self.problem()
 
 

@@ -126,7 +126,7 @@ class Operator:
                 if not told:
                     _log.error(
                         "definition-missing",
-                        extra={"detail": "install the chart dwcp-crds: this waits for it"},
+                        extra={"detail": "install the chart dwcp-crds: the operator waits for it"},
                     )
                     told = True
             except ApiError as error:

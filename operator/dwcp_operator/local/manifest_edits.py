@@ -30,9 +30,7 @@ Tree = dict[str, Any]
 def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
     """Change the stored manifest; its new generation. Raises RefusedChangeError."""
     if find_supervisor(read_supervisor(layout)) is None:
-        raise RefusedChangeError(
-            f"no supervisor runs that could do it: run `dwcp up --data {layout.root}` first"
-        )
+        raise RefusedChangeError(f"no supervisor runs: run `dwcp up --data {layout.root}` first")
     with (layout.root / "change.lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # one command at a time
         found = open_layout(layout.root)[2]

@@ -26,7 +26,7 @@ def origin_of(source: BackupSource) -> tuple[Path, Origin]:
     try:
         found = read_backup(path, MemoryRecords()).origin
     except OSError as error:
-        raise RefusedChangeError(f"{path} can not be read: {error.strerror}") from None
+        raise RefusedChangeError(f"{path} cannot be read: {error.strerror}") from None
     except (BackupFaultError, BackupDamagedError) as error:
         raise RefusedChangeError(f"{path} does not hold: {error}") from None
     assert found is not None, "a whole backup was read"

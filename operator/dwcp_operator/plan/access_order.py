@@ -53,7 +53,7 @@ def plan_access(
     if not now and any(may_administer(held[name]) for name in coming):
         return ()  # who is to come has no entry yet, and does it then
     if not now:
-        raise ValueError("no client may administer: what clients may do can not be changed")
+        raise ValueError("no client may administer, so permissions cannot be changed")
     if not later:
         raise ValueError("no client would be left that may administer")
     stays = [name for name in now if name in later]

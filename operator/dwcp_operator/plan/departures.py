@@ -31,7 +31,7 @@ class Why(StrEnum):
     REQUESTED = "its removal was requested"
     FAILING = "it has not voted, or has lagged, for longer than spec.replaceAfter"
     STORAGE_CLASS = "its volume is of another StorageClass"
-    FEWER = "there are to be fewer members"
+    FEWER = "the cluster is scaling down"
 
 
 def is_sound(member: MemberObserved, agreed: Agreement, good: set[str]) -> bool:

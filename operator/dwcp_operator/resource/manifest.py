@@ -79,7 +79,7 @@ def _read(path: Path) -> tuple[str, str]:
     except UnicodeDecodeError:
         raise ManifestError(name, (Problem("is not UTF-8 text: name a YAML manifest"),)) from None
     except OSError as error:
-        raise ManifestError(name, (Problem(f"can not be read: {error.strerror}"),)) from None
+        raise ManifestError(name, (Problem(f"cannot be read: {error.strerror}"),)) from None
 
 
 # --- YAML ------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def _is_empty(node: yaml.Node | None) -> bool:
 
 def _yaml_problem(error: yaml.YAMLError) -> Problem:
     if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark is not None:
-        what = error.problem or "it can not be parsed"
+        what = error.problem or "it cannot be parsed"
         return Problem(f"is not YAML: {what}", error.problem_mark.line + 1)
     return Problem(f"is not YAML: {error}".splitlines()[0])
 

@@ -277,7 +277,7 @@ def _degraded_at_birth(seen: Situation) -> Verdict:
         what = f"{', '.join(late)} did not come up within {deadline_ms // 1000} s"
         message = f"{what}, and all are needed to begin: the Pod or its log says why"
         return "True", Reason.MEMBERS_NOT_READY, message
-    return "False", Reason.BOOTSTRAPPING, "the cluster is being made"
+    return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
 
 
 def _is_planned(seen: Situation, missing: list[str]) -> bool:
@@ -335,7 +335,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
         return "True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values())
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
-        return "Unknown", Reason.CLAIM, f"too few members show it to be believed: {claims}"
+        return "Unknown", Reason.CLAIM, f"too few members confirm it: {claims}"
     if seen.n in TRUSTING:
         return (
             "False",

@@ -42,7 +42,7 @@ class BackupHandler:
         """The parts of a backup; a connection that ends before BackupEnd means: ask again."""
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
-            return self._problems.json(503, "not-running", "this replica does not run")
+            return self._problems.json(503, "not-running", "this replica is not running")
         if (problem := self._refused(request.headers.get(PERMIT_HEADER, ""))) is not None:
             return self._problems.json(403, "permit", problem)
         if self._busy:

@@ -53,7 +53,7 @@ class BootstrapHandler:
             message = f"a genesis has at most {GENESIS_BYTES_MAX} bytes"
             return self._problems.json(413, "too-large", message)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"not the MessagePack of a SignedGenesis: {error}"
+            message = f"not valid MessagePack for a SignedGenesis: {error}"
             return self._problems.json(400, "malformed", message)
         if (mac := _mac(request)) is None:
             return self._problems.json(403, "token-mac", _NOT_HEX)

@@ -65,11 +65,11 @@ class ConsensusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """What Prometheus reads. Before the first there is neither a last one nor a mean."""
         _, total, count = _read(self._work)
-        about = "Envelopes that came in here and were executed."
+        about = "Envelopes that this replica received and executed."
         yield CounterMetricFamily("dwcp_consensus_count", about, value=count)
         last_s = self._last_s()
         if last_s is not None and count:
-            when = "When the last of them was, in seconds since 1970."
+            when = "Unix time of the last executed envelope."
             yield GaugeMetricFamily("dwcp_last_consensus_time", when, value=last_s)
             mean = "Mean seconds from an envelope's arrival until it was executed."
             yield GaugeMetricFamily("dwcp_avg_consensus_time", mean, value=total / count)

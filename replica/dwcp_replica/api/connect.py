@@ -138,7 +138,7 @@ class ConnectHandler:
         service = self._host.service()
         if service is None:
             reason = self._host.readiness() or "not running"
-            return self._problems.json(503, "not-running", f"this replica does not run: {reason}")
+            return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
         if len(self._sockets) >= CONNECTIONS_MAX:
             message = f"this replica serves at most {CONNECTIONS_MAX} connections: try another"
             return self._problems.json(503, "too-many-connections", message)

@@ -353,7 +353,7 @@ class DocumentsHandler:
 
     def _not_running(self) -> web.Response:
         reason = self._host.readiness() or "not running"
-        return self._problems.json(503, "not-running", f"this replica does not run: {reason}")
+        return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
 
 
 async def _write(

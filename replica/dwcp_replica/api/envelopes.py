@@ -49,7 +49,7 @@ def decode_request(frame: bytes) -> Envelope | Query | tuple[str, str]:
     try:
         return _decode(frame)
     except (msgspec.DecodeError, RecursionError) as error:
-        return RefusalReason.MALFORMED, f"not the MessagePack of an Envelope or Query: {error}"
+        return RefusalReason.MALFORMED, f"not valid MessagePack for an Envelope or Query: {error}"
 
 
 def decode_frame(frame: bytes) -> Envelope | Query | Pull | tuple[str, str]:
@@ -59,7 +59,7 @@ def decode_frame(frame: bytes) -> Envelope | Query | Pull | tuple[str, str]:
     try:
         return _decode_frame(frame)
     except (msgspec.DecodeError, RecursionError) as error:
-        return RefusalReason.MALFORMED, f"not the MessagePack of what a client sends: {error}"
+        return RefusalReason.MALFORMED, f"not valid MessagePack for a client message: {error}"
 
 
 class EnvelopeHandler:
@@ -74,7 +74,7 @@ class EnvelopeHandler:
         service = self._host.service()
         if service is None:
             reason = self._host.readiness() or "not running"
-            return self._problems.json(503, "not-running", f"this replica does not run: {reason}")
+            return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
         timeout_ms = _timeout_ms(request.query.get("timeout_ms"))
         if timeout_ms is None:
             message = f"timeout_ms is a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"
@@ -87,7 +87,7 @@ class EnvelopeHandler:
             return _respond(service.unreadable(*asked))
         answer = await _ask(service, asked, timeout_ms)
         if answer is None:
-            message = f"not executed within {timeout_ms} ms; it may be yet: send the same again"
+            message = f"not executed within {timeout_ms} ms; it may still be: send the same again"
             return self._problems.json(504, "timeout", message)
         return _respond(answer)
 

@@ -46,7 +46,7 @@ class EpochsHandler:
             return self._problems.json(400, "from", "from is the number of an epoch")
         records = self._host.certified()
         if records is None:
-            return self._problems.json(503, "not-running", "this replica does not run")
+            return self._problems.json(503, "not-running", "this replica is not running")
         first = int(word)
         body = msgspec.msgpack.encode(Records(records[first : first + RECORDS_MAX]))
         return web.Response(body=body, content_type=MESSAGE_PACK)
@@ -67,7 +67,7 @@ class EpochsHandler:
             return self._problems.json(413, "too-large", "a request for a key has at most 4 KiB")
         except msgspec.DecodeError as error:
             return self._problems.json(
-                400, "malformed", f"not the MessagePack of a request for a key: {error}"
+                400, "malformed", f"not valid MessagePack for a request for a key: {error}"
             )
         shown = self._host.next_key(asked)
         if not isinstance(shown, NextKey):
@@ -81,7 +81,7 @@ class EpochsHandler:
             return self._problems.json(413, "too-large", "an order has at most 256 KiB")
         except msgspec.DecodeError as error:
             return self._problems.json(
-                400, "malformed", f"not the MessagePack of an order: {error}"
+                400, "malformed", f"not valid MessagePack for an order: {error}"
             )
         if (problem := self._host.order(order, learn=learn)) is not None:
             return self._problems.json(409, problem[0], problem[1])

@@ -92,13 +92,13 @@ class ReplicaMetrics:
         )
         self.log_base = self._gauge("log_base_index", "Entries up to here are cut from memory.")
         self.log_bytes = self._gauge("log_bytes", "Bytes of log on disk.")
-        self.saved_index = self._gauge("state_saved_index", "A restart finds the state here.")
-        self.snapshot_index = self._gauge("snapshot_index", "Where the newest snapshot stands.")
+        self.saved_index = self._gauge("state_saved_index", "Log index of the state on disk.")
+        self.snapshot_index = self._gauge("snapshot_index", "Log index of the newest snapshot.")
         self.transfer_index = self._gauge(
             "state_transfer_index", "Checkpoint whose state is being fetched; 0 for none."
         )
         self.transfer_left = self._gauge(
-            "state_transfer_left", "Parts of it that are known to be missing."
+            "state_transfer_left", "Known missing parts of the state transfer."
         )
         self.prepare_log_size = self._gauge("prepare_log_size", "Prepare votes held.")
         self.commit_log_size = self._gauge("commit_log_size", "Commit votes held.")
@@ -127,7 +127,7 @@ class ReplicaMetrics:
         )
         self.unchecked_bytes = self._gauge(
             "unchecked_bytes",
-            "Bytes of members' messages that wait: for a look at them (inbox), or for the epoch, "
+            "Bytes of members' messages that wait: to be processed (inbox), or for the epoch, "
             "view or certificate that they need (engine), or to be applied (documents).",
             ("where",),
         )
@@ -168,14 +168,14 @@ class ReplicaMetrics:
         }
         self._peers = {
             "last_contact_ms": self._gauge(
-                "peer_silence_seconds", "Since a member was heard last.", ("peer",)
+                "peer_silence_seconds", "Time since a member's last message.", ("peer",)
             ),
             "lag": self._gauge("peer_lag", "Final entries that a member lacks.", ("peer",)),
-            "view": self._gauge("peer_view", "The view that a member says.", ("peer",)),
+            "view": self._gauge("peer_view", "The view that a member reports.", ("peer",)),
         }
         self._suspected = self._gauge(
             "peer_suspected",
-            "1 while something speaks against a member; see the status.",
+            "1 while a member is suspected; see the status.",
             ("peer",),
         )
         self.mode_latency = Histogram(
@@ -234,7 +234,7 @@ class ReplicaMetrics:
             "rejected", "Client requests refused, by reason; they changed nothing.", ("reason",)
         )
         self.busy = self._counter("busy", "Envelopes turned away because the queue was full.")
-        self.queries = self._counter("queries", "Reads beside the log, by what they got.", ("got",))
+        self.queries = self._counter("queries", "Reads that bypass the log, by outcome.", ("got",))
         self.connections = self._gauge("client_connections", "Open client WebSockets.")
         self.commit_seconds = Histogram(
             "dwcp_commit_seconds",
@@ -262,9 +262,9 @@ class ReplicaMetrics:
             "Errors in parts that voting does not need; the part was started again.",
             ("part",),
         )
-        self.disk_full = self._gauge("disk_full", "1 while there is no room for the log.")
+        self.disk_full = self._gauge("disk_full", "1 while the log's disk is full.")
         self.start_refused = self._gauge(
-            "start_refused", "1 when the data directory can not be used.", ("reason",)
+            "start_refused", "1 when the data directory cannot be used.", ("reason",)
         )
         self.directory_refusals = self._gauge(
             "data_directory_refusals", "Processes refused this replica's directory since its start."
@@ -285,18 +285,16 @@ class ReplicaMetrics:
 
     def _make_documents(self) -> None:
         self.sync_mode = self._gauge(
-            "sync_mode", "1 for the way in which documents travel now.", ("mode",)
+            "sync_mode", "1 for the current way of syncing documents.", ("mode",)
         )
-        self.sync_count = self._counter("sync_count", "Times a document became level with a peer.")
-        self.last_sync_time = self._gauge(
-            "last_sync_time", "When that was last, in seconds since 1970."
-        )
+        self.sync_count = self._counter("sync_count", "Completed document syncs with a peer.")
+        self.last_sync_time = self._gauge("last_sync_time", "Unix time of the last document sync.")
         self.avg_sync_latency = self._gauge(
-            "avg_sync_latency", "Mean seconds from the first sign of a difference until level."
+            "avg_sync_latency", "Mean duration of a document sync, in seconds."
         )
         self.sync_latency_seconds = Histogram(
             "dwcp_sync_latency_seconds",
-            "From the first sign that a peer has another version until both were level.",
+            "Time from noticing that a peer's version differs until both are in sync.",
             buckets=_COMMIT_BUCKETS_S,
             registry=self.registry,
         )
@@ -314,10 +312,10 @@ class ReplicaMetrics:
             "document_damage", "Damaged rows of the documents' file, left out."
         )
         self.document_collected = self._counter(
-            "document_collected", "Documents whose old edits were forgotten, each time."
+            "document_collected", "Times that a document's old edits were deleted."
         )
         self.document_stranded = self._counter(
-            "document_stranded", "Operations that an agreed frontier left no place for here."
+            "document_stranded", "Operations dropped because they do not follow an agreed frontier."
         )
         self.gossip_dropped = self._counter(
             "gossip_dropped", "Messages about documents dropped: too much of one peer waited."

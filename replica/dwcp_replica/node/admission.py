@@ -117,7 +117,7 @@ class Admission:
         try:
             body = decode_body(envelope.body)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"the body is not the MessagePack of an EnvelopeBody: {error}"
+            message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
             return self._reject(envelope, RefusalReason.MALFORMED, message, answer)
         refusal = self._store.check(envelope, body)
         is_new = refusal is not None and refusal.reason is RefusalReason.UNKNOWN_CLIENT

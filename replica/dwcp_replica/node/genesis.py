@@ -72,7 +72,7 @@ class MemberGenesis:
             raise GenesisRefusedError(
                 409,
                 "genesis-conflict",
-                "this member has another genesis already, for ever: "
+                "this member has another genesis already: "
                 "offer that one, or use a new member with an empty directory",
             )
         if (fault := check_genesis(offer, self._verifier)) is not None:
@@ -90,7 +90,7 @@ class MemberGenesis:
         try:
             invitation = _decode_invitation(encoded)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"not the MessagePack of an Invitation: {error}"
+            message = f"not valid MessagePack for an Invitation: {error}"
             raise GenesisRefusedError(400, "malformed", message) from None
         if self._directory.genesis is not None:
             if self._directory.genesis.record == invitation.genesis.record:

@@ -25,7 +25,7 @@ def load_machine(name: str | None) -> StateMachine | None:
         machine = getattr(import_module(module), attribute)()
     except (ImportError, AttributeError, TypeError) as error:
         raise MachineNameError(
-            f"the state machine {name} can not be made ({error}): put its module where this "
+            f"the state machine {name} cannot be created ({error}): put its module where this "
             "Python finds it (PYTHONPATH), and let the class take no arguments"
         ) from error
     if not isinstance(machine, RecordsMachine | StateMachine):

@@ -16,12 +16,12 @@ Refusal = tuple[str, str]
 
 _SENTENCES: Final = {
     "switch-epoch": "the order is for epoch {order}, and this replica is in epoch {epoch}: "
-    "sign it for the present record",
+    "sign it for the current record",
     "switch-signature": "the order does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
     "switch-members": "the members of an order have different names and keys",
-    "switch-count": "{n} members do not do: under Byzantine trust it takes 3f+1 (4, 7, 10, ...), "
-    "under Crash trust 1, 3 or 5",
+    "switch-count": "cannot have {n} members: Byzantine trust needs 3f+1 (4, 7, 10, ...), "
+    "and Crash trust 1, 3 or 5",
     "switch-clients": "an order that names clients names at least one, each with a name and a key "
     "of its own, which is no member's either",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",

@@ -195,7 +195,7 @@ class ReplicaProcess:
             try:
                 await restore_backup.restore(directory, signed, source, self.config.machine)
             except restore_backup.RestoreError as error:
-                self._hindrance = f"the backup can not be taken in: {error}"
+                self._hindrance = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})
                 with suppress(TimeoutError):
                     async with asyncio.timeout(restore_backup.AGAIN_S):
@@ -350,13 +350,13 @@ class ReplicaProcess:
     def order(self, order: AdminSwitch, *, learn: bool) -> tuple[str, str] | None:
         """Take an order of the admin; else an enumerated word and a sentence why not."""
         if self.running is None:
-            return "not-running", f"this replica does not run: {self.readiness() or 'starting'}"
+            return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         return self.running.order(order, learn=learn)
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
         """Make or show the next identity key; else an enumerated word and a sentence why not."""
         if self.running is None:
-            return "not-running", f"this replica does not run: {self.readiness() or 'starting'}"
+            return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         try:
             return self.running.next_key(request)
         except LocalFault as fault:

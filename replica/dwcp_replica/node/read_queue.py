@@ -112,7 +112,7 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     try:
         body = decode_query_body(query.body)
     except msgspec.DecodeError as error:
-        message = f"the body is not the MessagePack of a QueryBody: {error}"
+        message = f"the body is not valid MessagePack for a QueryBody: {error}"
         return RefusalReason.MALFORMED, message
     if not 1 <= len(body.operations) <= MAX_QUERY_OPERATIONS:
         message = f"a query has 1 to {MAX_QUERY_OPERATIONS} reads, this one {len(body.operations)}"

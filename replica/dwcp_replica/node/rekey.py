@@ -11,7 +11,7 @@ from dwcp_replica.node.orders import Refusal
 
 _SENTENCES: Final = {
     "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "
-    "for the present record",
+    "for the current record",
     "key-signature": "the request does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
     "key-member": "the request is for {member}, and this replica is {me}",

@@ -62,7 +62,9 @@ async def restore(
         raise RestoreError(f"{source}: {error}") from None
     except (OSError, DiskFull, aiohttp.ClientError, TimeoutError) as error:
         what = str(error) or type(error).__name__
-        raise RestoreError(f"{source} can not be read, or its state not be kept: {what}") from None
+        raise RestoreError(
+            f"{source} cannot be read, or its state cannot be stored: {what}"
+        ) from None
     finally:
         fetched.unlink(missing_ok=True)
 
