@@ -16,8 +16,8 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*?## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 16
 
-setup: .venv/.installed ## make .venv and install DWCP into it
-setup-dev: .venv/.installed-dev ## as setup, with the tools that the tests need
+setup: .venv/.installed ## create .venv and install DWCP into it
+setup-dev: .venv/.installed-dev ## like setup, plus the test tools
 
 .venv/bin/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "DWCP needs Python 3.11 or newer: make PYTHON=python3.12 setup")'
@@ -34,7 +34,7 @@ setup-dev: .venv/.installed-dev ## as setup, with the tools that the tests need
 	@$(PIP) install --require-hashes -r requirements-dev.txt
 	@touch $@
 
-lock: .venv/bin/python ## resolve the locked requirements anew
+lock: .venv/bin/python ## update the locked requirements
 	@$(PIP) install uv
 	@$(LOCK) pyproject.toml -o requirements.txt
 	@$(LOCK) pyproject.toml --group dev -o requirements-dev.txt
@@ -46,7 +46,7 @@ demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root,
 kube-demo: setup ## the same on real Kubernetes, on this machine, as root (Debian)
 	@PYTHONPATH=tests $(BIN)/python -m kube.demo
 
-kube-down: setup ## remove all that kube-demo has started
+kube-down: setup ## remove everything that kube-demo started
 	@PYTHONPATH=tests $(BIN)/python -m kube.demo down
 
 lint: setup-dev ## ruff and mypy --strict
@@ -77,7 +77,7 @@ long: lint ## larger counts: mutated frames, document histories, new lives (over
 	@DWCP_SIM_DIRECTED=100 $(BIN)/pytest -q --timeout 36000 tests/replica/sim/test_directed.py
 	@DWCP_SEQUENCES=2000 $(BIN)/pytest -q --timeout 36000 tests/replica/sim/test_sequences.py
 
-sim: setup ## a minute of new simulated lives
+sim: setup ## run the simulator with new seeds for a minute
 	@$(BIN)/dwcp sim campaign --seconds 60
 
 model: ## search the switching protocol for mistakes, about two minutes (docs/design/epochs.md)
@@ -92,7 +92,7 @@ docs: setup-dev ## build the documentation site into build/site
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
-generate: setup-dev ## write generated files (CRDs, reference pages, traces, latency) anew
+generate: setup-dev ## regenerate CRDs, reference pages, traces and latency tables
 	@$(BIN)/python -m dwcp_operator.resource.crds > crds/dwcpclusters.yaml
 	@cp crds/dwcpclusters.yaml charts/dwcp-crds/files/dwcpclusters.yaml
 	@$(BIN)/python -m dwcp_operator.resource.crds backups > crds/dwcpbackups.yaml

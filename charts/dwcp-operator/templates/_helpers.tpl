@@ -24,7 +24,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 {{- end }}
 {{- end }}
 
-{{/* What the operator may do where clusters are: exactly what its actions need. */}}
+{{/* The minimal permissions that the operator needs in each managed namespace. */}}
 {{- define "dwcp.rules" -}}
 - apiGroups: [dwcp.dev]
   resources: [dwcpclusters, dwcpbackups]
@@ -32,21 +32,21 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [dwcp.dev]
   resources: [dwcpclusters/status, dwcpbackups/status]
   verbs: [update]
-# An owner reference that blocks the owner's deletion asks for this right.
+# An owner reference that blocks the owner's deletion needs this permission.
 - apiGroups: [dwcp.dev]
   resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
   verbs: [update]
 - apiGroups: [""]
   resources: [pods]
   verbs: [get, list, watch, create, delete]
-# A rolling change asks as a drain does, so that both together keep the disruption budget.
+# Rolling updates evict Pods as a drain does, so that together they respect the disruption budget.
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
   verbs: [get, list, watch, create, patch]
-# By name only: Secrets of others can not be listed.
+# By name only: the operator cannot list Secrets.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [get, create, patch, delete]
@@ -56,7 +56,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [""]
   resources: [serviceaccounts]
   verbs: [get, list, create, patch]
-# Gateways are removed when they are no longer asked for.
+# Gateways are removed when spec.gateway is removed.
 - apiGroups: [""]
   resources: [services]
   verbs: [get, list, create, patch, delete]

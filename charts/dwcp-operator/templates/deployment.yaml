@@ -45,7 +45,7 @@ spec:
             - name: POD_UID
               valueFrom:
                 fieldRef: {fieldPath: metadata.uid}
-            # The same for every process in this Pod: the one before has ended.
+            # The same for every process in this Pod: its predecessor has already exited.
             - name: DWCP_IDENTITY
               value: $(POD_NAME)_$(POD_UID)
             - name: DWCP_LEASE_NAMESPACE

@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "dwcp.labels" . | nindent 4 }}
 automountServiceAccountToken: false
 ---
-# The Lease that says which operator acts.
+# The Lease for leader election.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
