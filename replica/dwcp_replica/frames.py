@@ -28,7 +28,7 @@ _NO_MASK: Final = bytes(_MASK_BYTES)
 
 
 class FrameError(Exception):
-    """The other side sent a frame that ends the connection; `reason` is an enumerated word."""
+    """The other side sent a frame that ends the connection; `reason` is a reason code."""
 
     def __init__(self, code: WSCloseCode, reason: str) -> None:
         super().__init__(reason)

@@ -1,4 +1,4 @@
-"""What a replica offers over HTTP on its client port; everything that matters is signed.
+"""The HTTP API on a replica's client port. All answers that clients rely on are signed.
 
 GET  /healthz                  the event loop progresses
 GET  /readyz                   this replica votes, or 503 with the reason
@@ -8,7 +8,7 @@ GET  /dwcp/v1/genesis          the complete genesis, or 404 while waiting for it
 PUT  /dwcp/v1/genesis          offers a genesis to a waiting replica
 POST /dwcp/v1/envelopes        one signed envelope in, one signed reply out
 GET  /dwcp/v1/connect          WebSocket: envelopes in, replies out
-GET  /dwcp/v1/status           where the replica stands, signed with the caller's nonce
+GET  /dwcp/v1/status           the replica's status, signed with the caller's nonce
 GET  /dwcp/v1/evidence         proofs against members
 *    /v3/...                   401: etcd's API is the gateway's
 """

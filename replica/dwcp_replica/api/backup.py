@@ -1,7 +1,7 @@
-"""GET /dwcp/v1/backup: everything this replica holds, for whoever has the admin's permit.
+"""GET /dwcp/v1/backup: all data of this replica. Requires a permit from the admin.
 
-The state is read from a view while work goes on; one backup at a time, since a view that is held
-makes the state's file grow.
+The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
+open snapshot makes the state's file grow.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _decode: Callable[[bytes], Permit] = decoder_of(Permit)
 
 
 class BackupHandler:
-    """Shows a backup."""
+    """Serves backups."""
 
     def __init__(self, host: Host, problems: Problems) -> None:
         self._host = host
@@ -39,7 +39,7 @@ class BackupHandler:
         self._busy = False
 
     async def get(self, request: web.Request) -> web.StreamResponse:
-        """The parts of a backup; a connection that ends before BackupEnd means: ask again."""
+        """Stream a backup. If the connection ends before BackupEnd, the caller must retry."""
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
@@ -66,7 +66,7 @@ class BackupHandler:
                 view.close()
 
     def _refused(self, text: str) -> str | None:
-        """Why a permit does not do; None when it does."""
+        """Why a permit is invalid; None if it is valid."""
         genesis = self._host.genesis()
         assert genesis is not None, "looked at before"
         how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
@@ -93,6 +93,6 @@ async def _send(
             await response.write(framed(part))
     except ViewLostError:
         response.force_close()
-        return response  # without BackupEnd: whoever reads it sees that it is cut short
+        return response  # without BackupEnd, the reader knows that the backup is incomplete
     await response.write_eof()
     return response

@@ -23,7 +23,7 @@ _decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class BootstrapHandler:
-    """Shows who this replica is, and takes and shows the genesis."""
+    """Serves this replica's identity, and accepts and serves the genesis."""
 
     def __init__(self, host: Host, problems: Problems) -> None:
         self._host = host
@@ -63,7 +63,7 @@ class BootstrapHandler:
             return self._problems.json(refused.status, refused.reason, str(refused))
 
     async def join(self, request: web.Request) -> web.Response:
-        """Invite this replica into a cluster that runs."""
+        """Invite this replica into a running cluster."""
         try:
             encoded = await read_body(request, INVITATION_BYTES_MAX)
         except BodyTooLargeError:

@@ -1,4 +1,4 @@
-"""The brief's metrics by component, read off what the replica counts anyway.
+"""Metrics by component, derived from the replica's other metrics.
 
 dwcp_v3_component_operations_total{component}     how often it did its work
 dwcp_v3_component_errors_total{component}         how often it refused or failed
@@ -34,13 +34,13 @@ class Component:
 
 
 class ComponentCollector(Collector):
-    """Shows each component's histogram and counters again, under the brief's names."""
+    """Exports each component's histogram and counters as dwcp_v3_component_*."""
 
     def __init__(self, *components: Component) -> None:
         self._components = components
 
     def collect(self) -> Iterator[Metric]:
-        """What Prometheus reads."""
+        """The samples for Prometheus."""
         done = CounterMetricFamily(f"{_NAME}_operations", "Operations.", labels=["component"])
         failed = CounterMetricFamily(f"{_NAME}_errors", "Refusals, failures.", labels=["component"])
         took = HistogramMetricFamily(
@@ -56,14 +56,14 @@ class ComponentCollector(Collector):
 
 
 class ConsensusCollector(Collector):
-    """What was agreed on, under the brief's names; `last_s`: seconds since 1970, None before."""
+    """Exports the consensus totals. `last_s` is the Unix time of the last execution, if any."""
 
     def __init__(self, work: Histogram, last_s: Callable[[], float | None]) -> None:
         self._work = work
         self._last_s = last_s
 
     def collect(self) -> Iterator[Metric]:
-        """What Prometheus reads. Before the first there is neither a last one nor a mean."""
+        """The samples for Prometheus. Last time and mean are omitted until the first execution."""
         _, total, count = _read(self._work)
         about = "Envelopes that this replica received and executed."
         yield CounterMetricFamily("dwcp_consensus_count", about, value=count)
@@ -88,7 +88,7 @@ def _read(histogram: Histogram) -> tuple[list[tuple[str, float]], float, float]:
 
 
 def _total(counter: Counter) -> float:
-    """What a counter counted, under whatever labels."""
+    """The total of a counter over all labels."""
     return sum(
         sample.value
         for metric in counter.collect()

@@ -1,8 +1,8 @@
 """GET /dwcp/v1/connect: a client's WebSocket. Envelopes in; replies, Busy and Rejected out.
 
-The server's first frame is a nonce with its public key, the client's first frame its own key and
-its signature over both: numbers change with the epochs, keys name who is meant. After that every
-reply of that client key comes over this connection, wherever the request was sent.
+The server first sends a nonce and its public key. The client answers with its own key and a
+signature over both. The handshake uses keys because member numbers change between epochs. After
+that, this connection carries every reply for that client key, wherever the request was sent.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 
 class HelloError(Exception):
-    """A client did not prove its key; `reason` is an enumerated word."""
+    """A client did not prove its key; `reason` is a reason code."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"client hello refused: {reason}")
@@ -66,7 +66,7 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
 
 
 async def greet(service: ClientService, ws: web.WebSocketResponse) -> bytes:
-    """Who has connected: a client's key, proven. Raises HelloError."""
+    """Authenticate the client and return its key. Raises HelloError."""
     hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity)
     try:
         await ws.send_bytes(msgspec.msgpack.encode(hello))
@@ -81,10 +81,10 @@ async def greet(service: ClientService, ws: web.WebSocketResponse) -> bytes:
 
 
 class _Answers:
-    """Sends a client its answers: all of one turn of the event loop in one write.
+    """Sends answers to a client, with one write per iteration of the event loop.
 
-    A client that doesn't read loses its connection, not others' time: once too much waits, this
-    takes nothing more and calls `on_overflow`, once.
+    A slow client must not delay others. If too much is queued, this drops further frames and calls
+    `on_overflow` once.
     """
 
     def __init__(self, socket: FrameSocket, on_overflow: Callable[[], None]) -> None:

@@ -5,11 +5,11 @@
     POST operations      signed operations in (MessagePack of a SyncMessage); receipts out
     GET  view/NAME       the document as JSON, as this replica shows it
     GET  events/NAME     server-sent events: the same, whenever it changes
-    GET  conflicts       what waits for people, what became of conflicts, how strategies do
-    GET  conflicts/NAME  the same of one document
+    GET  conflicts       open conflicts, resolved conflicts, statistics of strategies
+    GET  conflicts/NAME  the same for one document
 
-Whoever reads as JSON signs for it (wire.gossip.ReadToken, in the Authorization header), and
-believes one replica; whoever connects verifies every author's signature.
+JSON readers send a signed token (wire.gossip.ReadToken, in the Authorization header) and trust one
+replica. WebSocket clients verify every author's signature.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ _decode_sync: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
 
 
 class _Outlet:
-    """What waits for one client's connection; one that does not read loses it."""
+    """The send queue limit of one connection. A client that exceeds it is disconnected."""
 
     def __init__(self, on_overflow: Callable[[], None]) -> None:
         self.queue = Outlet(on_overflow)
@@ -79,9 +79,9 @@ class _Outlet:
 
 
 class _Speaker:
-    """What a link is to be told, for as long as its client may do what it could at first.
+    """Supplies a link's outgoing frames, until the client's permissions change.
 
-    Which documents it may read was asked when it opened them: with other rights it must ask anew.
+    Permissions are checked when a document is opened, so after a change the client must reconnect.
     """
 
     def __init__(self, documents: DocumentService, client: bytes, link: int) -> None:
@@ -108,7 +108,7 @@ class DocumentsHandler:
         self._streams = 0
 
     def routes(self, app: web.Application) -> None:
-        """Add what this serves."""
+        """Register the routes."""
         app.router.add_get("/dwcp/v1/docs/connect", self.connect)
         app.router.add_post("/dwcp/v1/docs/operations", self.post)
         app.router.add_get("/dwcp/v1/docs/conflicts", self.conflicts)
@@ -124,7 +124,7 @@ class DocumentsHandler:
     # --- anti-entropy ----------------------------------------------------------------------------
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
-        """Serve one client until it goes."""
+        """Serve one client until it disconnects."""
         service, documents = self._host.service(), self._host.documents()
         if service is None or documents is None:
             return self._not_running()
@@ -202,7 +202,7 @@ class DocumentsHandler:
         opened: set[str],
         message: ClientGossip,
     ) -> ClientGossip | None:
-        """What of a message this client may say; the rest is answered and counted."""
+        """The part of a message that this client may send. The rest is refused and counted."""
         if isinstance(message, Taken):
             return message
         name = message.document
@@ -234,7 +234,7 @@ class DocumentsHandler:
     def _deny(
         self, outlet: _Outlet, document: str, reason: str, message: str
     ) -> ClientGossip | None:
-        """Nothing may be said; why, is counted and told."""
+        """Refuse a message: count the reason and send it to the client."""
         self._metrics.rejected.labels(reason).inc()
         outlet.put(Denied(document, reason, message[:1000]))
         return None
@@ -242,7 +242,7 @@ class DocumentsHandler:
     # --- requests --------------------------------------------------------------------------------
 
     async def post(self, request: web.Request) -> web.Response:
-        """Take operations: 200 with receipts for those that are held durably now."""
+        """Accept operations. Answers 200 with receipts for those that are now durable."""
         documents = self._host.documents()
         if documents is None:
             return self._not_running()
@@ -282,7 +282,7 @@ class DocumentsHandler:
         return web.json_response(shown)
 
     async def events(self, request: web.Request) -> web.StreamResponse:
-        """The document whenever it changes, as server-sent events, until the client goes."""
+        """Stream each version of the document as a server-sent event."""
         name = request.match_info["name"]
         documents = self._reader(request, name)
         if isinstance(documents, web.Response):
@@ -313,7 +313,7 @@ class DocumentsHandler:
         )
 
     async def conflicts_of(self, request: web.Request) -> web.Response:
-        """Conflicts of one document; how strategies do is said of all."""
+        """Conflicts of one document. The statistics of strategies cover all documents."""
         name = request.match_info["name"]
         documents = self._reader(request, name)
         if isinstance(documents, web.Response):
@@ -334,7 +334,7 @@ class DocumentsHandler:
         return documents
 
     def _client(self, request: web.Request, name: str) -> bytes | web.Response:
-        """Who asks, proven by the token; or what is wrong with it."""
+        """The client that signed the token, or an error response."""
         service = self._host.service()
         if service is None:
             return self._not_running()

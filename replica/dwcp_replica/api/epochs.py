@@ -1,9 +1,9 @@
 """GET /dwcp/v1/epochs: the chain of epoch records. POST /dwcp/v1/orders: the admin's orders.
 
-POST /dwcp/v1/learners takes an order too, and only lets its new members fetch. POST /dwcp/v1/keys
-has this member make the key that a later order names.
+POST /dwcp/v1/learners also accepts an order, but only lets its new members fetch data. POST
+/dwcp/v1/keys makes this member create the key that a later order names.
 
-Nothing is secret: a record proves itself by its certificate, an order by the admin's signature.
+Nothing here is secret. Records carry a certificate, and orders the admin's signature.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _decode_order: Callable[[bytes], AdminSwitch] = decoder_of(
 
 
 class EpochsHandler:
-    """Shows epoch records and takes orders."""
+    """Serves epoch records and accepts orders."""
 
     def __init__(self, host: Host, problems: Problems) -> None:
         self._host = host
@@ -52,7 +52,7 @@ class EpochsHandler:
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def post(self, request: web.Request) -> web.Response:
-        """Take an order that the admin signed: 202, or 409 with what is wrong with it."""
+        """Accept an order that the admin signed. Answers 202, or 409 with the reason."""
         return await self._take(request, learn=False)
 
     async def learners(self, request: web.Request) -> web.Response:
@@ -60,7 +60,7 @@ class EpochsHandler:
         return await self._take(request, learn=True)
 
     async def keys(self, request: web.Request) -> web.Response:
-        """This member's next key, signed with both, or 409 with why it makes none."""
+        """This member's next key, signed with the old and new keys; or 409 with the reason."""
         try:
             asked = _decode_request(await read_body(request, REQUEST_BYTES_MAX))
         except BodyTooLargeError:

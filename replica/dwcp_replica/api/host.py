@@ -60,7 +60,7 @@ class ClientService(Protocol):
         ...
 
     def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
-        """Take a decoded envelope in. Never waits.
+        """Accept a decoded envelope. Never waits.
 
         `answer` is called at most once, now or later, and only with what concerns this sender
         alone: Busy, Rejected, or the reply to a request that was executed before. Replies to
@@ -69,7 +69,7 @@ class ClientService(Protocol):
         ...
 
     def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
-        """Take a decoded query in. Never waits; `answer` is called at most once, now or later."""
+        """Accept a decoded query. Never waits; `answer` is called at most once, now or later."""
         ...
 
     def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
@@ -92,7 +92,7 @@ class Sink(Protocol):
     """A client's connection, as the documents see it."""
 
     def wake(self) -> None:
-        """There is something to be said."""
+        """Signal that a frame is ready to send."""
         ...
 
     def receipt(self, receipt: Receipt) -> None:
@@ -113,15 +113,15 @@ class DocumentService(Protocol):
         ...
 
     def within_quota(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """Those of them that their authors have room for."""
+        """The operations that fit their authors' quotas."""
         ...
 
     def rights(self, client: bytes) -> bytes | None:
-        """Names what a client may do now; None while there is no state to ask."""
+        """Identifies a client's current permissions; None while the state is unavailable."""
         ...
 
     def join(self, sink: Sink) -> int:
-        """A client has connected; its link until `leave`."""
+        """Register a client's connection. The returned link is valid until `leave`."""
         ...
 
     def leave(self, link: int) -> None:
@@ -133,27 +133,27 @@ class DocumentService(Protocol):
         ...
 
     def client_says(self, link: int, message: ClientGossip, size_bytes: int) -> None:
-        """Take what a client said, if it may."""
+        """Handle a permitted message from a client."""
         ...
 
     async def submit(self, operations: Sequence[Operation]) -> list[Heard]:
-        """Take operations in; returns when what was applied is durable."""
+        """Apply operations, and return once they are durable."""
         ...
 
     def receipt(self, document: str, operation: bytes) -> Receipt | None:
-        """This member's word that it holds an operation durably; None while it is no member."""
+        """A signed receipt for a durable operation; None if this replica is not a member."""
         ...
 
     async def view(self, document: str) -> dict[str, Any] | None:
-        """Heads and view of a document, conflicts shown by the strategies; None without it."""
+        """A document's heads and content, with strategies applied; None if it does not exist."""
         ...
 
     async def conflicts(self, readable: Callable[[str], bool]) -> dict[str, Any]:
-        """What waits for people, the history, and how strategies do, of documents readable."""
+        """Open conflicts, history and strategy statistics of the readable documents."""
         ...
 
     async def changed(self, document: str, version: bytes | None) -> bytes | None:
-        """Wait until a document has another version than this one; its version."""
+        """Wait until a document's version differs from this one, and return the new version."""
         ...
 
 
@@ -165,7 +165,7 @@ class Host(Protocol):
         ...
 
     def identity(self) -> Identity | None:
-        """Key, certificate, proof and MAC; None when the data directory can not be used."""
+        """Key, certificate, proof and MAC; None when the data directory cannot be used."""
         ...
 
     def genesis(self) -> SignedGenesis | None:
@@ -173,7 +173,7 @@ class Host(Protocol):
         ...
 
     def offer_genesis(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
-        """Take a genesis in durably; return it with this replica's signature.
+        """Store a genesis durably, and return it with this replica's signature.
 
         Raises GenesisRefusedError.
         """
@@ -192,32 +192,32 @@ class Host(Protocol):
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """What proves the saved state, with a view of it that the caller closes.
+        """The proof of the saved state, and a snapshot that the caller must close.
 
-        None while there is nothing that could be proved.
+        None if there is no proof yet.
         """
         ...
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Take an invitation (dwcp.epochs.Invitation) in durably. Raises GenesisRefusedError."""
+        """Store an invitation (dwcp.epochs.Invitation) durably. Raises GenesisRefusedError."""
         ...
 
     def order(self, order: AdminSwitch, *, learn: bool) -> tuple[str, str] | None:
-        """Take an order of the admin; else an enumerated word and a sentence why not.
+        """Accept an order of the admin, or return a reason code and a message.
 
         With `learn` its new members may fetch what they need, and nothing else happens.
         """
         ...
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
-        """Make the next identity key durably, or show the one that is made.
+        """Create and store the next identity key, or return the existing one.
 
-        Else an enumerated word and a sentence why not.
+        If refused, returns a reason code and a message.
         """
         ...
 
     def status(self) -> StatusView:
-        """Where the replica stands."""
+        """The replica's status."""
         ...
 
     def sign_status(self, payload: bytes) -> bytes | None:
@@ -229,5 +229,5 @@ class Host(Protocol):
         ...
 
     def refresh_metrics(self) -> None:
-        """Set the gauges to what is so now."""
+        """Update the gauges."""
         ...

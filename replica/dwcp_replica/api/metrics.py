@@ -1,6 +1,6 @@
 """Prometheus metrics of one replica, on a registry of their own.
 
-Labels are enumerated words only: never a key, a client or anything else that users can grow.
+Label values come from fixed lists. Never use keys, clients or other unbounded values.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _COMMIT_BUCKETS_S: Final = (
 
 
 class ReplicaMetrics:
-    """Every metric of a replica process. Gauges are set when they are asked for."""
+    """All metrics of a replica process. Names get the prefix dwcp_. Gauges are set on a scrape."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -199,7 +199,7 @@ class ReplicaMetrics:
         )
 
     def show_link(self, peer: str, link: Link) -> None:
-        """Set the gauges of one link; what is not known is absent."""
+        """Set the gauges of one link; unknown values are omitted."""
         for name, gauge in self._links.items():
             value = getattr(link, name)
             if value is not None:
@@ -208,7 +208,7 @@ class ReplicaMetrics:
                 gauge.remove(peer)
 
     def show_peer(self, peer: PeerView) -> None:
-        """Set the gauges of one other member; what is not known is absent."""
+        """Set the gauges of one other member; unknown values are omitted."""
         for name, gauge in self._peers.items():
             value = getattr(peer, name)
             if value is not None:
@@ -218,7 +218,7 @@ class ReplicaMetrics:
         self._suspected.labels(peer.name).set(peer.suspicion is not None)
 
     def _make_components(self) -> None:
-        """The brief's view of the same counts: by component."""
+        """Export the same counts by component."""
         self.registry.register(
             ComponentCollector(
                 Component("consensus", self.commit_seconds, (self.rejected, self.busy)),
@@ -324,13 +324,13 @@ class ReplicaMetrics:
         self._syncs = 0
 
     def committed(self, latency_s: float) -> None:
-        """An envelope that came in here was executed here, so many seconds later."""
+        """Record the time from an envelope's arrival to its execution."""
         self._committed_s = time.time()
         self.commit_seconds.observe(latency_s)
         self.mode_latency.labels(self.mode).observe(latency_s)
 
     def synced(self, latency_s: float) -> None:
-        """A document became level with a peer."""
+        """Record a completed sync of a document with a peer."""
         self.sync_count.inc()
         self.last_sync_time.set_to_current_time()
         self.sync_latency_seconds.observe(latency_s)

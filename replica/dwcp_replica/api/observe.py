@@ -17,7 +17,7 @@ NONCE_BYTES_MAX: Final = 64
 
 
 class ObserveHandler:
-    """Says where the replica stands."""
+    """Serves the replica's health and status."""
 
     def __init__(self, host: Host, problems: Problems, metrics: ReplicaMetrics) -> None:
         self._host = host
@@ -25,7 +25,7 @@ class ObserveHandler:
         self._metrics = metrics
 
     async def healthz(self, _request: web.Request) -> web.Response:
-        """200: that this is answered shows that the event loop progresses."""
+        """Always 200. Any answer shows that the event loop is running."""
         return web.json_response({"status": "ok"})
 
     async def readyz(self, _request: web.Request) -> web.Response:
@@ -40,7 +40,7 @@ class ObserveHandler:
         return web.Response(body=self._metrics.render(), headers={"Content-Type": CONTENT_TYPE})
 
     async def status(self, request: web.Request) -> web.Response:
-        """The status, signed together with the caller's nonce, so that it can not be an old one."""
+        """The status, signed together with the caller's nonce to prevent replays."""
         try:
             nonce = bytes.fromhex(request.query.get("nonce", ""))
         except ValueError:

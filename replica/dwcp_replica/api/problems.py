@@ -1,4 +1,4 @@
-"""Clear errors: one word that can be counted, one sentence that helps."""
+"""HTTP errors, each with a reason code for metrics and a message for people."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 GRPC_UNAUTHENTICATED: Final = 16
 UPLOADS: Final = web.AppKey("uploads", Budget)
-"""Of the bodies that are being read: anybody who reaches the port can send one."""
+"""Limits all bodies being read at once, since anyone who reaches the port can send one."""
 UPLOADS_BYTES_MAX: Final = 64 * 1024 * 1024
 UPLOAD_S_MAX: Final = 30.0
 
@@ -56,7 +56,7 @@ class Problems:
         self._metrics = metrics
 
     def json(self, status: int, reason: str, message: str) -> web.Response:
-        """An error response; `reason` is an enumerated word."""
+        """An error response; `reason` is a reason code."""
         self._metrics.rejected.labels(reason).inc()
         return web.json_response({"error": reason, "message": message}, status=status)
 
@@ -69,7 +69,7 @@ class Problems:
         try:
             return await handler(request)
         except ConnectionError:
-            return web.Response()  # for nobody: aiohttp would log a traceback otherwise
+            return web.Response()  # never sent, but aiohttp logs a traceback without it
         except web.HTTPException as error:
             if error.status < 400:
                 raise

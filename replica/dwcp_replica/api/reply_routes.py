@@ -19,7 +19,7 @@ Answer = Reply | Committed | QueryReply | Page | Busy | Rejected
 """What goes to a client, as one tagged MessagePack frame."""
 
 REVOKED: Final = "revoked"
-"""Why a connection is closed whose client is none any more."""
+"""The close reason for a client that was revoked."""
 OUTLET_FRAMES_MAX: Final = 4096
 OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
 
@@ -32,14 +32,14 @@ def encode_answer(answer: Answer) -> bytes:
 
 
 class DismissedError(Exception):
-    """Nothing more is to go out: the connection is to be closed."""
+    """There are no more frames to send, and the connection must be closed."""
 
 
 class Outlet:
-    """The frames that wait for one connection to take them, bounded by number and bytes.
+    """The send queue of one connection, limited in frames and bytes.
 
-    A client that does not read loses its connection, not others' time: once the bound is
-    passed the outlet takes nothing more and calls `on_overflow`, once.
+    A slow client must not delay others. Above the limit, the outlet drops further frames and calls
+    `on_overflow` once.
     """
 
     def __init__(self, on_overflow: Callable[[], None]) -> None:
@@ -66,16 +66,16 @@ class Outlet:
         self.put(encode_answer(answer))
 
     def wake(self) -> None:
-        """Let `get` look anew at what there is when nothing waits."""
+        """Wake `get`, so that it calls `otherwise` again."""
         self._filled.set()
 
     def end(self) -> None:
-        """Let what waits go out, and then nothing more."""
+        """Send the queued frames, and then stop."""
         self._ended = True
         self._filled.set()
 
     async def get(self, otherwise: Callable[[], bytes | None] = lambda: None) -> bytes:
-        """Wait for the next frame; while none waits, what `otherwise` gives.
+        """Wait for the next frame. If the queue is empty, try `otherwise`.
 
         Raises DismissedError after the last one.
         """
@@ -92,20 +92,20 @@ class Outlet:
 
 
 class Receiver(Protocol):
-    """Takes what goes out on one connection: see Outlet."""
+    """The sending side of one connection. See Outlet."""
 
     def put(self, frame: bytes) -> None:
         """Send a frame, soon."""
         ...
 
     def end(self) -> None:
-        """Send what waits, and then nothing more."""
+        """Send the queued frames, and then stop."""
         ...
 
 
 class ReplyRoutes:
-    """Who waits for what. Every reply of a client goes to all its connections, and to whoever
-    waits for that very request."""
+    """Routes each reply to all connections of its client, and to any HTTP request that waits for
+    it."""
 
     def __init__(self) -> None:
         self._outlets: dict[bytes, set[Receiver]] = {}
@@ -127,7 +127,7 @@ class ReplyRoutes:
                 del self._outlets[client]
 
     def dismiss(self, stays: Callable[[bytes], bool]) -> None:
-        """End the connections of clients that do not stay."""
+        """Close the connections of revoked clients."""
         for client, outlets in self._outlets.items():
             if not stays(client):
                 for outlet in outlets:
@@ -147,7 +147,7 @@ class ReplyRoutes:
                 del self._waiting[request]
 
     def wants(self, client: bytes, request: bytes) -> bool:
-        """True when somebody here waits for this client's reply: only then is it worth signing."""
+        """True if anyone waits here for this reply. Otherwise it need not be signed."""
         return client in self._outlets or request in self._waiting
 
     def deliver(self, client: bytes, reply: Reply | Committed) -> None:

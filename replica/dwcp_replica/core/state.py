@@ -323,7 +323,7 @@ class Core:
         return granted
 
     def halt(self, reason: str) -> None:
-        """Stop for good, because going on could break a guarantee."""
+        """Stop permanently, because going on could break a guarantee."""
         self.halted = reason
         self.emit(Halted(reason))
 

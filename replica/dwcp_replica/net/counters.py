@@ -6,7 +6,7 @@ from typing import Protocol
 
 
 class PeerCounters(Protocol):
-    """Takes note of what the transport refused, lost or saw; every reason is an enumerated word."""
+    """Counts refusals and losses of the transport. Reasons come from a fixed list."""
 
     def frame_refused(self, reason: str) -> None:
         """An incoming connection or frame was refused and changed nothing."""

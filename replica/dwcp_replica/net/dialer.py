@@ -1,4 +1,4 @@
-"""The sending side: a connection to everybody who is to be dialed, made again when it breaks."""
+"""The sending side: keeps a connection to each peer, and reconnects after failures."""
 
 from __future__ import annotations
 
@@ -37,21 +37,21 @@ BACKOFF_FIRST_S: Final = 0.05
 BACKOFF_LAST_S: Final = 2.0
 HEARTBEAT_S: Final = 5.0
 FRESH_S: Final = 5.0
-"""A connection older than this may lead to where the member no longer is."""
+"""A connection older than this may use a member's outdated address."""
 _CLOSE_TIMEOUT_S: Final = 0.5
 
 _log = logging.getLogger(__name__)
 
 
 class SecondLane(Protocol):
-    """What is said to peers when the engine has nothing to say: it never waits for this."""
+    """Low-priority frames, sent only when the engine has none. They never delay the engine."""
 
     def connected(self, number: int) -> None:
-        """A new connection to this peer stands."""
+        """A connection to this peer was established."""
         ...
 
     def lost(self, number: int) -> None:
-        """It does not stand any more."""
+        """The connection to this peer was lost."""
         ...
 
     def say(self, number: int) -> bytes | None:
@@ -78,7 +78,7 @@ class _PeerSocket(ClientWebSocketResponse):
 
     @property
     def transport(self) -> asyncio.Transport | None:
-        """What the frames go out on; None after the end."""
+        """The underlying transport; None once it is closed."""
         return None if self._response.connection is None else self._response.connection.transport
 
 
@@ -119,7 +119,7 @@ class PeerLink:
 
     @property
     def name(self) -> str:
-        """What the peer is called."""
+        """The peer's name."""
         return self._peer.name
 
     def renumber(self, number: int) -> None:
@@ -131,24 +131,24 @@ class PeerLink:
             self._number = number
 
     def wake(self) -> None:
-        """The second lane has something to say."""
+        """Signal that the second lane has a frame to send."""
         self._queue.wake()
 
     def sample(self) -> TcpSample | None:
-        """What the kernel says of the connection; None while there is none."""
+        """The kernel's statistics of the connection; None while disconnected."""
         return None if self._socket is None else sample(self._socket)
 
     def try_now(self) -> None:
-        """The member is there, perhaps anew and elsewhere: dial at once.
+        """The member has connected to us, perhaps from a new address. Redial immediately.
 
-        A connection that is younger than the member's own is left alone, or two members would
-        make each other dial for ever.
+        Keep a connection that is newer than the member's own. Otherwise two members would make each
+        other redial forever.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
             self.dial_anew()
 
     def dial_anew(self) -> None:
-        """Give the connection up, if there is one, and dial at once."""
+        """Drop the connection, if there is one, and redial immediately."""
         self._hurry.set()
 
     async def run(self) -> None:
@@ -172,7 +172,7 @@ class PeerLink:
             backoff_s = min(backoff_s * 2, BACKOFF_LAST_S)
 
     async def _until_hurried(self, doing: Coroutine[Any, Any, str]) -> str | None:
-        """What `doing` returns; None when it was given up because the member is there now."""
+        """The result of `doing`; None if it was cancelled because the member has reconnected."""
         task = asyncio.create_task(doing)
         hurry = asyncio.create_task(self._hurry.wait())
         try:
@@ -192,7 +192,7 @@ class PeerLink:
         self._last_reason = reason
 
     async def _connect_once(self) -> str:
-        """Dial and serve one connection; return why it ended, as an enumerated word."""
+        """Dial and serve one connection; return why it ended, as a reason code."""
         if self.cut:
             return "cut"
         connector = aiohttp.TCPConnector(
@@ -264,16 +264,16 @@ class PeerLink:
         return self._lane.say(self._number)
 
     async def _watch(self, ws: ClientWebSocketResponse) -> str:
-        """Answer pings until the server closes; it has nothing to say on this connection."""
+        """Answer pings until the server closes. The server sends no messages on this connection."""
         await ws.receive()
         return "refused" if ws.close_code == aiohttp.WSCloseCode.POLICY_VIOLATION else "closed"
 
 
 class PeerDialer:
-    """The links to everybody whom the roster says to dial.
+    """The outgoing links to the peers in the roster.
 
-    A link belongs to a place, an address with its certificate: a peer that changes its key keeps
-    both, and so its link, under two numbers for a while.
+    A link is identified by address and certificate. A peer that rotates its key keeps both, so its
+    link has two numbers for a while.
     """
 
     def __init__(
@@ -289,7 +289,7 @@ class PeerDialer:
         self.follow(())
 
     def follow(self, here: Iterable[int]) -> None:
-        """Dial whom the roster names now, and nobody else; `here` are connected to us."""
+        """Dial exactly the peers that the roster lists. `here` are those connected to us."""
         members = self._roster.members
         own = self._roster.local.certificate
         dialed = {n: members[n] for n in self._roster.dialed(frozenset(here))}
@@ -315,19 +315,19 @@ class PeerDialer:
                 self._tasks[place] = self._group.create_task(link.run())
 
     def dial_anew(self) -> None:
-        """Make every connection again: we are known by another key now."""
+        """Reconnect to all peers, because our key has changed."""
         for link in self._links.values():
             link.dial_anew()
 
     def cut(self, names: Collection[str]) -> None:
-        """Reach none of these, as if the network were cut: for tests."""
+        """Simulate a network partition from these peers, for tests."""
         for link in self._links.values():
             was, link.cut = link.cut, link.name in names
             if link.cut != was:
                 link.dial_anew()
 
     def send(self, to: int | None, message: PeerMessage) -> None:
-        """Queue a message for one peer, or for everybody who is dialed with None."""
+        """Queue a message for one peer, or with None for all dialed peers."""
         self.send_all([(to, message)])
 
     def send_all(self, messages: Sequence[tuple[int | None, PeerMessage]]) -> None:
@@ -344,7 +344,7 @@ class PeerDialer:
             link.send(frames)
 
     def _links_to(self, to: int | None, frame: bytes) -> Collection[PeerLink]:
-        """Where a frame goes; nowhere, and counted, if it can't be sent."""
+        """The links for a frame. A frame that cannot be sent gets none, and is counted."""
         if len(frame) > MAX_FRAME_BYTES:
             _log.error("frame-too-large", extra={"bytes": len(frame)})
         elif to is None:
@@ -360,22 +360,22 @@ class PeerDialer:
             link.send((frame,))
 
     def sample(self, number: int) -> TcpSample | None:
-        """What the kernel says of our connection to this peer."""
+        """The kernel's statistics of our connection to this peer."""
         link = self._numbers.get(number)
         return None if link is None else link.sample()
 
     def wake(self, number: int) -> None:
-        """The second lane has something to say to this peer."""
+        """Signal that the second lane has a frame for this peer."""
         if (link := self._numbers.get(number)) is not None:
             link.wake()
 
     def try_now(self, number: int) -> None:
-        """The peer is there: dial anew at once instead of waiting for an old address."""
+        """The peer is up. Redial immediately instead of waiting on an old address."""
         if (link := self._numbers.get(number)) is not None:
             link.try_now()
 
     def connected(self, number: int) -> bool:
-        """True while our connection to this peer stands."""
+        """True while our connection to this peer is open."""
         link = self._numbers.get(number)
         return link is not None and link.connected
 
@@ -385,6 +385,6 @@ class PeerDialer:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 self._start()
-                group.create_task(asyncio.Event().wait())  # also while nobody is to be dialed
+                group.create_task(asyncio.Event().wait())  # even if there are no peers to dial
         finally:
             self._group = None

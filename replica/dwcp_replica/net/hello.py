@@ -1,13 +1,12 @@
-"""The first two frames of a peer connection: who dials, proven against the server's nonce.
+"""The handshake of a peer connection: the dialer signs the server's nonce.
 
-A dialer is known by its key, not by a number: numbers change from epoch to epoch, and two replicas
-that meet need not be in the same one. Whoever lags must get in to hear of it.
+A dialer is identified by its key. Numbers change between epochs, and two replicas may be in
+different epochs. A replica that lags must be able to connect in order to catch up.
 
-Both say which versions of the wire protocol they speak, the oldest and the newest, and the
-connection speaks the newest that both know: while a roll replaces members one by one, new ones
-speak the older version to those that are not new yet. There is one version so far, 1, and a hello
-that names none means that one. The versions are not signed: a pinned certificate protects both
-frames, so only the peer itself could name others, and would only cut itself off.
+Both sides send the oldest and newest wire protocol version that they support, and use the newest
+that they share. This lets old and new members talk during a rolling update. So far there is only
+version 1, which is also the default. The versions are not signed: a pinned certificate protects
+both frames, so only the peer itself could change them.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ class Hello(Struct, frozen=True, omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """The versions of the wire protocol that somebody speaks, all from `oldest` to `newest`."""
+    """A range of supported wire protocol versions, from `oldest` to `newest`."""
 
     oldest: int
     newest: int
@@ -66,7 +65,7 @@ class Versions:
 
 
 SPOKEN: Final = Versions(oldest=1, newest=1)
-"""What this program speaks. A later one keeps `oldest` until no member of before can be left."""
+"""The versions that we support. Raise `oldest` only when no older member can still be running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,12 +83,12 @@ class LocalMember:
     wire: Versions = SPOKEN
 
     def challenge(self, nonce: bytes) -> bytes:
-        """The frame with which it greets who dials."""
+        """The first frame that this replica sends to a dialer."""
         return msgspec.msgpack.encode(Challenge(nonce, self.wire.oldest, self.wire.newest))
 
 
 class HelloError(Exception):
-    """A dialer did not prove that it may connect; `reason` is an enumerated word."""
+    """A dialer did not prove that it may connect; `reason` is a reason code."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"peer hello refused: {reason}")
@@ -103,13 +102,13 @@ _decode_hello: Callable[[bytes], Hello] = decoder_of(Hello)
 def _signing_bytes(
     cluster: bytes, nonce: bytes, certificate: bytes, identity: bytes, epoch: int
 ) -> bytes:
-    """The certificate names the server: a hello made for one member is worth nothing at another."""
+    """Includes the server's certificate, so a hello cannot be replayed to another member."""
     payload = nonce + certificate + identity + epoch.to_bytes(8, "big")
     return Scope(cluster, cluster).signing_bytes("peer-hello", payload)
 
 
 def answer(local: LocalMember, certificate: bytes, challenge: bytes) -> bytes:
-    """The hello for the challenge of whoever shows `certificate`.
+    """The answer to the challenge of the server with this `certificate`.
 
     Raises msgspec.DecodeError, and HelloError when there is no version that both speak.
     """

@@ -1,12 +1,12 @@
-"""How far the other members are: signed pings, the kernel's figures, and now and then a probe.
+"""Measures the links to other members with signed pings, kernel statistics and probes.
 
     every round, for every member      a few pings, spread over half of the round
                                        the kernel is asked about the connection
-                                       a probe, where the link is short and its width unknown
+                                       a probe, if the link is short and its bandwidth unknown
 
-A probe is a ping with filler. It runs only where round trips are short, since elsewhere the width
-does not decide anything, and costs at most `probe_bytes` for a link in PROBE_ROUNDS rounds.
-Members answer pings at a bounded rate; more are refused, counted and change nothing.
+A probe is a padded ping. It runs only on links with short round trips, because bandwidth does not
+affect the mode otherwise. It costs at most `probe_bytes` per link in PROBE_ROUNDS rounds. Members
+rate-limit pings; excess pings are counted and ignored.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PINGS_PER_ROUND: Final = 5
 FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
 SILENT_ROUNDS_MAX: Final = 3
-"""A member that answered no ping for so long is not known to be near any more."""
+"""Measurements of a member expire if it answers no ping for this long."""
 ANSWERED_PER_S_MAX: Final = 100
 PROBED_BYTES_PER_S_MAX: Final = 2 * PROBE_BYTES_MAX
 OUTSTANDING_MAX: Final = 64
@@ -60,7 +60,7 @@ class Road(Protocol):
         ...
 
     def sample(self, member: int) -> TcpSample | None:
-        """What the kernel says of that connection; None when it says nothing."""
+        """The kernel's statistics of that connection, if available."""
         ...
 
 
@@ -88,7 +88,7 @@ class _Asked:
 
 @dataclass(slots=True)
 class _Neighbour:
-    """What is known of one member, and what it was asked and has asked."""
+    """The measurements of one member, and the pings exchanged with it."""
 
     meter: Meter = field(default_factory=Meter)
     row_us: dict[bytes, int] = field(default_factory=dict)
@@ -126,11 +126,11 @@ class LinkWatch:
 
     @property
     def rounds(self) -> int:
-        """Rounds of measuring that have come to their end."""
+        """The number of completed measurement rounds."""
         return self._round
 
     def link(self, member: int) -> Link:
-        """The link to one member as it was measured; unknown in what was not."""
+        """The measured link to one member. Values that were not measured are unknown."""
         found = self._known.get(member)
         return Link() if found is None else found.meter.link(self._pace().rate_bps)
 
@@ -140,7 +140,7 @@ class LinkWatch:
         return next(map(self.link, found), Link())
 
     def rows_us(self, identities: Sequence[bytes]) -> list[list[int | None]]:
-        """Round trips between the members with these keys: my own, and theirs as they say."""
+        """Round trips between the members with these keys, as measured here or reported by them."""
         mine, numbers = self._signer().public_key, self._numbers()
         rows: list[list[int | None]] = []
         for one in identities:
@@ -170,7 +170,7 @@ class LinkWatch:
             after_round()
 
     def end_round(self) -> None:
-        """Ask the kernel, forget what no longer holds, and probe where it is worth it."""
+        """Read kernel statistics, expire old measurements, and probe if needed."""
         self._round += 1
         for member in self._others():
             found = self._neighbour(member)
@@ -210,7 +210,7 @@ class LinkWatch:
                 self._ask(member, b"", row)
 
     def _row(self) -> tuple[ReportedRoundTrip, ...]:
-        """My links, as I tell them to the others."""
+        """This member's round trips, as reported to the others."""
         members = self._members()
         known = ((members[n].identity, self.link(n).rtt_us) for n in self._others())
         told = [ReportedRoundTrip(key, min(us, RTT_US_MAX)) for key, us in known if us is not None]
@@ -234,7 +234,7 @@ class LinkWatch:
         self._road.send_frame(member, encode_link_message(Ping(nonce, probe, row)))
 
     def _note(self, sender: int, pong: Pong) -> None:
-        """Take a pong that was asked for; its signature shows who is that far away."""
+        """Handle an expected pong. Its signature proves which member answered."""
         now_ns = time.perf_counter_ns()
         found = self._known.get(sender)
         asked = None if found is None else found.asked.get(pong.nonce)

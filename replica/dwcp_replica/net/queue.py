@@ -1,4 +1,4 @@
-"""A bounded queue of outgoing frames that forgets the oldest when it is full."""
+"""A bounded queue of outgoing frames that drops the oldest when it is full."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from collections.abc import Callable
 class FrameQueue:
     """Frames for one connection, bounded by number and by bytes.
 
-    The protocol sends again what was lost, and what is newest helps a slow reader most:
-    so a full queue drops its oldest frames, never the sender's time.
+    A full queue drops its oldest frames and never blocks the sender. The protocol resends lost
+    messages, and the newest ones help a slow reader most.
     """
 
     def __init__(self, frames_max: int, bytes_max: int) -> None:
@@ -39,11 +39,11 @@ class FrameQueue:
         return len(self._frames) > self._frames_max or self._bytes > self._bytes_max
 
     def wake(self) -> None:
-        """Let `get` look anew at what there is when nothing waits."""
+        """Wake `get`, so that it calls `otherwise` again."""
         self._filled.set()
 
     async def get(self, otherwise: Callable[[], bytes | None] = lambda: None) -> bytes:
-        """Wait for the oldest frame and take it; while none waits, what `otherwise` gives."""
+        """Wait for the oldest frame and remove it. If the queue is empty, try `otherwise`."""
         while not self._frames:
             if (other := otherwise()) is not None:
                 return other

@@ -1,13 +1,13 @@
-"""Whom this replica knows: who may connect, and whom it dials.
+"""The peers of this replica: which may connect, and which it dials.
 
-Numbers are those of the engine's directory (`Replica.peers`): they stay when epochs change. Three
-kinds of peers have one: members of the record in force; learners, named by an order of the admin
-since that record began; and former ones, everybody else. Members and learners are always dialed.
-Former ones are dialed until a quorum of the members holds the epoch's start (`settle`), and after
-that while they are connected to us: so one that was away hears that it was removed.
+Peer numbers come from the engine (`Replica.peers`) and stay the same across epochs. There are three
+kinds of peers: members of the current record, learners that the admin has announced since, and
+former members. Members and learners are always dialed. Former members are dialed until a quorum has
+the epoch's start (`settle`). After that they are dialed only while they are connected to us, so
+that one that was offline learns of its removal.
 
-A member whose key changes has two numbers for a while, and is one replica all the same: it shows
-one certificate, and is dialed as the member that it is now.
+A member that rotates its key has two numbers for a while. It keeps its certificate, and is dialed
+under its current number.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dwcp_replica.net.hello import LocalMember
 
 
 class Roster:
-    """Peers by number, and who of them is what. `local` is this replica."""
+    """Peers and their roles, by number. `local` is this replica."""
 
     def __init__(self, local: LocalMember, record: EpochRecord) -> None:
         self.local = local
@@ -33,13 +33,13 @@ class Roster:
         self.enter(local, record)
 
     def know(self, members: Sequence[Member]) -> None:
-        """Take the directory as it is now: it grows, and addresses may change."""
+        """Update the list of peers. It only grows, but addresses may change."""
         self.members = tuple(members)
         self._numbers = {member.identity: n for n, member in enumerate(members)}
         self._note_twins()
 
     def enter(self, local: LocalMember, record: EpochRecord) -> None:
-        """Another record is in force; everybody whom it does not name is former now."""
+        """Switch to a new record. Peers that it does not list become former members."""
         self.local = local
         inside = {self._numbers[m.identity] for m in record.members if m.identity in self._numbers}
         self._inside = frozenset(inside)
@@ -48,7 +48,7 @@ class Roster:
         self._note_twins()
 
     def _note_twins(self) -> None:
-        """Whoever is no member, but has a member's certificate, is it under another key."""
+        """A non-member with a member's certificate is that member under another key."""
         inside = {(self.members[n].name, self.members[n].certificate) for n in self._inside}
         self._twins = frozenset(
             n
@@ -57,32 +57,32 @@ class Roster:
         )
 
     def settle(self) -> None:
-        """A quorum holds the start of the epoch: former members are needed no more."""
+        """A quorum has the start of the epoch, so former members are no longer needed."""
         self.settled = True
 
     def number_of(self, identity: bytes) -> int | None:
-        """The number of whoever holds this key; None for a stranger."""
+        """The number of the peer with this key; None if the key is unknown."""
         return self._numbers.get(identity)
 
     def name(self, number: int) -> str:
-        """What a peer is called in logs."""
+        """A peer's name, for logs."""
         known = 0 <= number < len(self.members)
         return self.members[number].name if known else f"stranger {number}"
 
     def is_member(self, number: int) -> bool:
-        """True for a member of the record in force."""
+        """True for a member of the current record."""
         return number in self._inside
 
     def is_twin(self, number: int) -> bool:
-        """True for another key of somebody who is a member."""
+        """True for another key of a current member."""
         return number in self._twins
 
     def is_former(self, number: int) -> bool:
-        """True for one that was a member, or was to be one, and is none."""
+        """True for a former member, or a learner that never joined."""
         return number in self._former
 
     def is_over(self, number: int) -> bool:
-        """True when all that a peer may still hear is that it is no member."""
+        """True if a peer may only be sent the news of its removal."""
         return self.settled and number in self._former
 
     def others(self) -> Iterable[int]:
@@ -91,6 +91,6 @@ class Roster:
         return (n for n, member in enumerate(self.members) if member.identity != mine)
 
     def dialed(self, here: Container[int]) -> list[int]:
-        """Whom to dial; `here` are those that are connected to us."""
+        """The peers to dial. `here` are those that are connected to us."""
         able = (n for n in self.others() if n not in self._twins)
         return [n for n in able if n in here or not self.is_over(n)]

@@ -1,4 +1,4 @@
-"""The accepting side of the peer port: checks who dials, then passes on what it says."""
+"""The accepting side of the peer port: authenticates dialers and delivers their messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from dwcp_replica.net.hello import (
 from dwcp_replica.net.roster import Roster
 
 STRANGERS_MAX: Final = 32
-"""Connections that have not said yet who they are; more are turned away."""
+"""The maximum number of connections that have not authenticated yet."""
 HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
 _CLOSE_TIMEOUT_S: Final = 0.5
@@ -44,9 +44,8 @@ class PeerServer:
     """Accepts the connections of everybody in the roster; delivers their messages in order.
 
     If `deliver` returns something to wait for, the connection isn't read until then, and the
-    sender's queue fills.
-    `met` is told of a peer that has connected: it is there, and may have a new address; `left`
-    of one that has gone.
+    sender's queue fills. `met` is called when a peer connects, possibly from a new address, and
+    `left` when it disconnects.
     """
 
     def __init__(
@@ -71,7 +70,7 @@ class PeerServer:
         self._runner: web.AppRunner | None = None
 
     async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
-        """Listen. Raises OSError when the address can not be bound."""
+        """Listen. Raises OSError when the address cannot be bound."""
         app = web.Application()
         app.router.add_get(PEER_PATH, self._accept)
         self._runner = web.AppRunner(
@@ -88,7 +87,7 @@ class PeerServer:
             await self._runner.cleanup()
 
     def connected(self, member: int) -> bool:
-        """True while this peer's connection to us stands."""
+        """True while this peer's connection to us is open."""
         return member in self._sockets
 
     @property
@@ -97,9 +96,9 @@ class PeerServer:
         return frozenset(self._sockets)
 
     async def dismiss(self) -> None:
-        """Close the connections of those that are no members any more.
+        """Close the connections of former members.
 
-        One that did not know it may connect again, to be told.
+        One that missed its removal may reconnect to learn of it.
         """
         over = [socket for n, socket in self._sockets.items() if self._roster.is_over(n)]
         await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in over))
@@ -110,11 +109,11 @@ class PeerServer:
         return None if at is None else int((time.monotonic() - at) * 1000)
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
-        """Serve a connection; whoever dialed may hang up at any time."""
+        """Serve a connection. The dialer may hang up at any time."""
         try:
             return await self._welcome(request)
         except ConnectionError:
-            return web.Response()  # for nobody: aiohttp would log a traceback otherwise
+            return web.Response()  # never sent, but aiohttp logs a traceback without it
 
     async def _welcome(self, request: web.Request) -> web.StreamResponse:
         response = web.WebSocketResponse(compress=False)
@@ -136,7 +135,7 @@ class PeerServer:
         return response
 
     async def _introduce(self, socket: FrameSocket) -> None:
-        """Find out who has dialed, and serve it."""
+        """Authenticate the dialer, and serve it."""
         await self._make_room()
         self._strangers.append(socket)
         try:
@@ -147,14 +146,14 @@ class PeerServer:
         await self._serve(member, socket, version)
 
     async def _make_room(self) -> None:
-        """Let the oldest stranger go: a member introduces itself at once, others may not."""
+        """Close the oldest unauthenticated connection. Real members authenticate immediately."""
         while len(self._strangers) >= STRANGERS_MAX:
             oldest = self._strangers.pop(0)
             self._counters.frame_refused("too-many-strangers")
             await oldest.close(WSCloseCode.TRY_AGAIN_LATER, b"too many")
 
     def _report(self, reason: str, remote: str | None) -> None:
-        """Log a refusal, unless the same reason was logged a moment ago: strangers may be many."""
+        """Log a refusal, unless the same reason was just logged. This prevents log floods."""
         now_s = time.monotonic()
         if now_s - self._reported_s.get(reason, -REPORT_EVERY_S) >= REPORT_EVERY_S:
             self._reported_s[reason] = now_s

@@ -1,7 +1,7 @@
-"""What Linux says of a TCP connection: getsockopt(TCP_INFO), struct tcp_info of linux/tcp.h.
+"""Linux statistics of a TCP connection: getsockopt(TCP_INFO), struct tcp_info of linux/tcp.h.
 
-The struct has only ever grown at its end, so that an offset holds for every later kernel. An
-older one that gives fewer bytes gives no sample.
+Fields are only ever appended, so the offsets are valid for later kernels. An older kernel that
+returns fewer bytes gives no sample.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def sample(connection: HasOptions) -> TcpSample | None:
     """The kernel's figures; None on a system that has none, and for a closed connection.
 
     A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
-    uvloop, so we look before we ask.
+    uvloop, so we check first.
     """
     option = getattr(socket, "TCP_INFO", None)
     if option is None or connection.fileno() < 0:

@@ -47,7 +47,7 @@ from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
 from dwcp_replica.store.watch_events import PulledEvents
 
 PENDING_BUSY: Final = PENDING_MAX * 3 // 4
-"""Pending requests from which on clients wait; the rest is for what peers forward."""
+"""Clients must wait above this many pending requests. The rest is reserved for forwarded ones."""
 PER_CLIENT_BUSY: Final = PENDING_PER_CLIENT_MAX // 2
 RETRY_AFTER_MS: Final = 100
 PUT_AGAIN_S: Final = 1.0
@@ -112,7 +112,7 @@ class Admission:
         return self._signer.public_key
 
     def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
-        """Take an envelope in, or answer it at once; see ClientService."""
+        """Accept an envelope, or answer it at once; see ClientService."""
         request = envelope.digest()
         try:
             body = decode_body(envelope.body)
@@ -139,7 +139,7 @@ class Admission:
         return self._gate.push_envelope(check, self._supervisor.guard("answers", judged))
 
     def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
-        """Take a query in, or answer it at once; see ClientService."""
+        """Accept a query, or answer it at once; see ClientService."""
         request = query.digest()
         found = read_query(query)
         if query.client not in self._clients:
@@ -177,7 +177,7 @@ class Admission:
         return self._gate.push_envelope(self._questions.query(query), then)
 
     def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
-        """Take a pull in; see ClientService."""
+        """Accept a pull; see ClientService."""
         if not self.pulls.enter(client, pull, answer):
             self._metrics.busy.inc()
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
@@ -192,7 +192,7 @@ class Admission:
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Answer whoever waits for these."""
+        """Answer the clients that wait for these requests."""
         for outcome in outcomes:
             since = self._forget(outcome.request)
             if since is not None:
@@ -233,7 +233,7 @@ class Admission:
         )
 
     def _remember(self, client: bytes, request: bytes) -> bool:
-        """True when the engine is to have it: it is new, or was put there a while ago."""
+        """True if the envelope should go to the engine: it is new, or was sent a while ago."""
         now_s = time.monotonic()
         if request not in self._in_flight:
             self._in_flight[request] = (client, now_s)

@@ -1,4 +1,4 @@
-"""How a replica process was started, and the codes with which it ends."""
+"""The options and exit codes of a replica process."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from dwcp.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
 EXIT_FAULT: Final = 70
-"""An invariant does not hold, or the disk failed: this process can not go on."""
+"""An invariant was violated or the disk failed, so the process cannot continue."""
 EXIT_LOCKED: Final = 75
 """Another process holds the data directory."""
 EXIT_REFUSED: Final = 78
-"""The arguments or the data directory can not be used: starting again will not help."""
+"""The arguments or the data directory cannot be used: starting again will not help."""
 
 LOG_BYTES_MIN: Final = 64 * 1024 * 1024
-"""So much log is kept before a snapshot is worth its cost."""
+"""The log size from which a snapshot is worth its cost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Read "HOST:PORT" or "[HOST]:PORT". Raises ValueError with a sentence."""
+        """Read "HOST:PORT" or "[HOST]:PORT". Raises ValueError with a message."""
         host, colon, port = text.rpartition(":")
         if not colon or not host or not (port.isascii() and port.isdigit() and int(port) < 65536):
             raise ValueError(f"{text!r} is not HOST:PORT")
@@ -51,7 +51,7 @@ class Feature(StrEnum):
 
     @classmethod
     def parse(cls, text: str) -> frozenset[Feature]:
-        """Read "measure,report", or "none". Raises ValueError with a sentence."""
+        """Read "measure,report", or "none". Raises ValueError with a message."""
         known = ", ".join(cls)
         words = [] if text == "none" else text.split(",")
         if wrong := [word for word in words if word not in set(cls)]:
@@ -64,14 +64,13 @@ USUAL: Final = frozenset(Feature) - {Feature.FIRST_PROTOCOL}
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """What the command line says. `token` is the one-time secret of this member, if any.
+    """The command-line options. `token` is the one-time secret of this member, if any.
 
-    machine: "module:Class" of the state machine that the cluster's owner embeds. log_bytes: so
-    much log is kept before a snapshot is made and the log is cut.
-    `cuts`: for tests, the file of links that are cut (node/partitions.py).
-    `client_tls`: the client port speaks TLS, with the member's own certificate, which the genesis
-    names, or with the one in `client_tls_files`. `restore`: path or URL of the backup that the
-    cluster begins from.
+    machine: "module:Class" of the state machine that the cluster's owner embeds. log_bytes: the log
+    size that triggers a snapshot and truncation. `cuts`: for tests, the file of links that are cut
+    (node/partitions.py). `client_tls`: the client port speaks TLS, with the member's own
+    certificate, which the genesis names, or with the one in `client_tls_files`. `restore`: path or
+    URL of the backup to restore.
     """
 
     data: Path

@@ -1,4 +1,4 @@
-"""A member's documents: gossip joined with disk, peers, clients and receipts.
+"""A member's documents: connects gossip to the disk, peers, clients and receipts.
 
     peers, clients ──> signatures checked on threads ──> worked off in turns ──> file, synced
                                                                                    └──> receipts
@@ -75,7 +75,7 @@ TICK_S: Final = 0.1
 SLICE_OPERATIONS: Final = 32
 """Operations applied before sockets and the engine get their turn."""
 HELD_BYTES_MAX: Final = 2 * WINDOW_BYTES
-"""What one connection may have waiting here; an honest one keeps to its window."""
+"""The queue limit of one connection. An honest sender stays within its window."""
 CONTROLS_MAX: Final = 256
 SAVED_AT_ONCE_MAX: Final = 4096
 DISK_FULL_RETRY_S: Final = 1.0
@@ -87,7 +87,7 @@ _log = logging.getLogger(__name__)
 
 
 class Waker(Protocol):
-    """Lets a connection ask for what there is to be said."""
+    """Tells a connection that frames are ready to send."""
 
     def wake(self, member: int) -> None:
         """This member."""
@@ -120,7 +120,7 @@ class MemberDocuments:
             ages = self._file.ages()
         except DocumentFileError as error:
             raise ForeignDirectory(str(error)) from error
-        # what was damaged comes again, and is not old then
+        # damaged operations are fetched again, and then count as new
         self.ages = {
             name: tuple(mark for mark in marks if mark[1] in loaded.store.find(name).graph)
             for name, marks in ages.items()
@@ -157,11 +157,11 @@ class MemberDocuments:
         return self.gossip.store
 
     def wakes(self, wakes: Waker) -> None:
-        """Who is to be told when there is something to say to members."""
+        """Set the object to notify when frames for members are ready."""
         self._wakes = wakes
 
     def ask(self, keys: Callable[[], KeyStore | None]) -> None:
-        """Where roles and strategies are to be found; None while there is no state."""
+        """Set the source of roles and strategies. It returns None while there is no state."""
         self._keys = self.quotas.keys = keys
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
@@ -175,11 +175,11 @@ class MemberDocuments:
             self._keep(heard)
 
     def parts(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
-        """What must run: working off, saving, and beginning rounds. Each may start again."""
+        """The background tasks that apply, save and start rounds. Each can be restarted."""
         return [self._work_forever, self._save_forever, self._tick_forever]
 
     def close(self) -> None:
-        """Let go of the file, once all parts have ended."""
+        """Close the file, after all tasks have ended."""
         self._disk.shutdown()  # waits for a write that is under way
         self._file.close()
 
@@ -198,11 +198,11 @@ class MemberDocuments:
         return self.gossip.say(member, _now_ms())
 
     def met(self, member: int) -> None:
-        """This member's connection to us is a new one."""
+        """This member has reconnected to us."""
         self.gossip.exchanges.met(member)
 
     def receive(self, link: Link, message: GossipMessage, size_bytes: int) -> None:
-        """Take a message about documents. Never waits: what is too much is dropped and counted."""
+        """Queue a message about documents. Never waits: excess messages are dropped and counted."""
         held_bytes = self.budget.held.get(link, 0)
         is_full = held_bytes > 0 and held_bytes + size_bytes > HELD_BYTES_MAX
         if not isinstance(message, SyncMessage):
@@ -231,7 +231,7 @@ class MemberDocuments:
     # --- clients --------------------------------------------------------------------------------
 
     def join(self, sink: Sink) -> Link:
-        """A client has connected; its link until `leave`."""
+        """Register a client's connection. The returned link is valid until `leave`."""
         self._next_link += 1
         self._sinks[self._next_link] = sink
         self.gossip.connect(self._next_link)
@@ -244,7 +244,7 @@ class MemberDocuments:
         self.gossip.disconnect(link)
 
     def client_says(self, link: Link, message: ClientGossip, size_bytes: int) -> None:
-        """Take what a client said about a document that it may read and write."""
+        """Handle a client's message about a document that it may read and write."""
         match message:
             case Open(document):
                 self.gossip.open(link, document, _now_ms())
@@ -254,13 +254,13 @@ class MemberDocuments:
                 self.receive(link, message, size_bytes)
 
     def receipt(self, document: str, operation: bytes) -> Receipt | None:
-        """This member's word that it holds an operation durably; None while it is no member."""
+        """A signed receipt for a durable operation; None if this replica is not a member."""
         if self._me is None:
             return None
         return make_receipt(document, operation, self._me, self._voters, self._signer)
 
     def _receipt_if_held(self, document: str, operation: bytes) -> Receipt | None:
-        """The same, unless it does not hold it durably."""
+        """Like `receipt`, but None if the operation is not durable."""
         if operation in self._pending or operation not in self.store.find(document).graph:
             return None
         return self.receipt(document, operation)
@@ -269,7 +269,7 @@ class MemberDocuments:
         self._sinks[link].receipt(receipt)
 
     async def submit(self, operations: Sequence[Operation]) -> list[Heard]:
-        """Take operations from a client's request; returns when what was applied is durable."""
+        """Apply operations from a client's request, and return once they are durable."""
         heard = []
         for operation in operations:
             heard.append(self.gossip.deliver(operation))
@@ -341,7 +341,7 @@ class MemberDocuments:
         return described(self.resolutions, readable)
 
     async def _resolve(self, document: Document) -> None:
-        """Ask users' functions, which may take long, on a thread: nothing here waits for them."""
+        """Run custom resolvers on a thread, because they may be slow."""
         self._choose()
         for strategy, conflict in self.resolutions.due(document):
             answer = await asyncio.to_thread(answer_of, strategy, conflict)
@@ -370,7 +370,7 @@ class MemberDocuments:
     # --- work -----------------------------------------------------------------------------------
 
     async def _work_forever(self) -> None:
-        self._worked.set()  # something may wait since the last start
+        self._worked.set()  # work may be left from before a restart
         while True:
             await self._worked.wait()
             self._worked.clear()
@@ -402,7 +402,7 @@ class MemberDocuments:
         self._keep(self.gossip.receive(link, message, size_bytes, _now_ms()))
 
     def _keep(self, heard: Heard) -> None:
-        """Have what was applied saved."""
+        """Schedule the applied operations for saving."""
         for reason in heard.refused:
             self._metrics.document_refused.labels(reason).inc()
         if not heard.applied:
@@ -423,7 +423,7 @@ class MemberDocuments:
     async def _save_forever(self) -> None:
         """Save what is new. Raises DiskFailure."""
         loop = asyncio.get_running_loop()
-        self._saving.set()  # something may wait since the last start
+        self._saving.set()  # work may be left from before a restart
         while True:
             await self._saving.wait()
             self._saving.clear()
@@ -440,11 +440,11 @@ class MemberDocuments:
                     self._saved(operation.hash())
 
     def waits_for_disk(self, document: Document) -> bool:
-        """True while something of a document is not durable here."""
+        """True while a document has unsaved operations."""
         return bool(self._pending) and any(name in document.graph for name in self._pending)
 
     async def rewrite(self, document: Document) -> None:
-        """Put a document that was collected in place of its rows; durable on return."""
+        """Replace a document's rows after garbage collection. Durable on return."""
         covered = [operation for name, operation in self._unsaved if name == document.name]
         self._unsaved = deque(item for item in self._unsaved if item[0] != document.name)
         self.gossip.renewed(document.name)
@@ -453,12 +453,12 @@ class MemberDocuments:
         await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, replace))
         for operation in covered:
             name = operation.hash()
-            if name not in document.graph:  # stranded: nobody is told that it is held
+            if name not in document.graph:  # stranded: it gets no receipt
                 self._receipt_waiters.stranded(name)
             self._saved(name)
 
     async def keep_ages(self, document: Document, marks: Marks) -> None:
-        """Remember since when its operations have been here; durable on return."""
+        """Save the arrival times of a document's operations. Durable on return."""
         keep = partial(self._file.keep_ages, document.name, marks)
         loop = asyncio.get_running_loop()
         await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, keep))

@@ -59,11 +59,11 @@ TICK_S_MAX: Final = 0.1
 CLOCK_S_MAX: Final = 0.02
 """The core's clock may be this late while no timer of the core is due."""
 STEPS_AT_ONCE_MAX: Final = 128
-"""Events after which sockets get their turn."""
+"""Yield to the event loop after this many events."""
 GROUP_RECORDS_MAX: Final = 4096
 """The group being filled grows no further while the disk is busy."""
 EXECUTE_S_MAX: Final = 0.01
-"""Execution gives way to the event loop after this long."""
+"""Execution yields to the event loop after this long."""
 DISK_FULL_RETRY_S: Final = 1.0
 LIGHT_RECORDS_MAX: Final = 8
 LIGHT_ENTRIES_MAX: Final = 2
@@ -88,12 +88,12 @@ class Journal(Protocol):
         ...
 
     def close(self) -> None:
-        """Let go of the files."""
+        """Close the files."""
         ...
 
 
 class Effects(Protocol):
-    """What the engine lets out once it is durable."""
+    """The engine's outputs, which are released once their records are durable."""
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""
@@ -104,7 +104,7 @@ class Effects(Protocol):
         ...
 
     def publish(self, events: list[Event]) -> None:
-        """Tell logs and metrics; raises where an event means that the process must stop."""
+        """Update logs and metrics. Raises if an event means that the process must stop."""
         ...
 
 
@@ -151,7 +151,7 @@ class Engine:
 
     @property
     def standing(self) -> Standing:
-        """Where the core stands now."""
+        """The core's current status."""
         if self._standing is None:
             self._standing = self._core.standing()
         return self._standing
@@ -163,7 +163,7 @@ class Engine:
 
     @property
     def takes_part(self) -> bool:
-        """True while this replica is at work in a view (Replica.takes_part)."""
+        """True while this replica takes part in a view (Replica.takes_part)."""
         return self._core.takes_part
 
     @property
@@ -182,16 +182,16 @@ class Engine:
         return self._checkpoints.newest
 
     def proof_of(self, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
-        """What shows that an entry is final (Replica.proof_of)."""
+        """The proof that an entry is final (Replica.proof_of)."""
         return self._core.proof_of(index)
 
     def prove_newest(self, token: bytes, then: Callable[[bool], None]) -> None:
-        """Have the engine show that what is executed here is the newest (the read index)."""
-        self._proving.setdefault(token, []).append(then)  # a doubled query waits once more
+        """Ask the core to confirm that the executed state is up to date (the read index)."""
+        self._proving.setdefault(token, []).append(then)  # a duplicate query waits again
         self.inbox.put(ReadIndex(token))
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """A backup's outline with a view of the saved state; None when nothing proves one now."""
+        """A backup's outline and a snapshot of the saved state; None if there is no proof yet."""
         if self._store.target is not None:
             return None
         outline = self._core.outline(self._checkpoints.saved)
@@ -206,7 +206,7 @@ class Engine:
 
     @property
     def peers(self) -> tuple[Member, ...]:
-        """Whom numbers in `Received` and `Outbound` name (Replica.peers)."""
+        """The peers that numbers in `Received` and `Outbound` refer to (Replica.peers)."""
         return self._core.peers
 
     @property
@@ -216,7 +216,7 @@ class Engine:
 
     @property
     def committed_s(self) -> float | None:
-        """When (monotonic) an entry became final here last; None before the first."""
+        """The monotonic time at which the last entry became final; None before the first."""
         return self._phases.final_s
 
     @property
@@ -226,7 +226,7 @@ class Engine:
 
     @property
     def idle(self) -> bool:
-        """True when nothing waits to be stepped, written or let out."""
+        """True when nothing waits to be stepped, written or released."""
         return not (self.inbox or self._filling or self._releasing)
 
     async def run(self) -> None:
@@ -240,7 +240,7 @@ class Engine:
             self._disk.shutdown()  # waits for a write that is under way
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until this holds; it is looked at after every step and every release."""
+        """Wait for a condition. It is checked after every step and every release."""
         while not condition():
             held = asyncio.get_running_loop().create_future()
             self._awaited[held] = condition
@@ -250,7 +250,7 @@ class Engine:
                 del self._awaited[held]
 
     def _look(self) -> None:
-        """Wake those whose condition holds: the others' tasks need not run to find out."""
+        """Wake only the tasks whose condition is true."""
         for held, condition in self._awaited.items():
             if held.done():
                 continue
@@ -328,7 +328,7 @@ class Engine:
         group.apply += ready.apply
         group.events += ready.events
         group.reads += ready.reads
-        if ready.transfer is not None:  # what was to be done for an older one is not any more
+        if ready.transfer is not None:  # pending work for an older one is obsolete
             group.transfer, group.transferred = ready.transfer, False
         group.transferred = group.transferred or ready.transferred
 
@@ -345,7 +345,7 @@ class Engine:
     async def _release_group(self) -> None:
         """Complete the group that was filled; the next one begins to fill."""
         group, self._filling = self._filling, Ready()
-        # now the core stands exactly where this group leads
+        # the core's state now matches the end of this group exactly
         anew = self._core.durable() if self._compactor.is_due(self._store) else None
         self._releasing = True
         await self._release(group, anew)
@@ -408,7 +408,7 @@ class Engine:
             self._effects.publish(group.events)
 
     def _save_state(self, events: list[Event]) -> None:
-        """Let a restart find the state that a quorum has certified, a part of it at a time."""
+        """Save the state that a quorum has certified, in parts, so that a restart finds it."""
         before = self._checkpoints.saved
         stable = [event.index for event in events if isinstance(event, CheckpointStable)]
         if stable:
@@ -419,14 +419,14 @@ class Engine:
             self.inbox.put(Saved(self._checkpoints.saved))
 
     def _send_early(self, group: Ready) -> None:
-        """Let out what need not wait for this group's records: all groups before are durable."""
+        """Release the effects that depend only on earlier groups, which are already durable."""
         count = next((i for i, out in enumerate(group.send) if not out.early), len(group.send))
         if count:
             self._effects.send(group.send[:count])
             del group.send[:count]
 
     async def _retry_if_disk_full(self, write: Callable[[], Awaitable[None]]) -> None:
-        """Write something; while the disk is full, wait for room and let nothing out."""
+        """Run a write. While the disk is full, retry it and release nothing."""
         while True:
             try:
                 await write()
@@ -451,9 +451,10 @@ class Engine:
         self._metrics.group_records.observe(len(records))
 
     def serve(self, record: EpochRecord) -> None:
-        """Let this record's clients in, and no others, once all before its epoch is executed.
+        """Accept only this record's clients, once all entries before its epoch are executed.
 
-        The epoch's first entry may be long in coming: nobody else might be there to ask for one.
+        Do not wait for the epoch's first entry: a new client may be the only one that sends
+        requests.
         """
         self._next = record
         self._begin_next()
@@ -467,15 +468,15 @@ class Engine:
             self._enter(following.epoch)
 
     def _enter(self, epoch: int) -> None:
-        """Tell the store under which record the next entry stands."""
+        """Tell the store which record the next entry belongs to."""
         if epoch != self._store.record.epoch:
             self._store.enter(self._core.record_of(epoch))
 
     async def _execute(self, entries: list[Entry]) -> None:
         """Run entries in order; report back at every checkpoint and at the end.
 
-        The loop gets its turn within an entry too: an entry's envelopes may be as many reads of
-        everything as fit a batch.
+        Yields to the event loop within an entry too, because a batch can be full of large range
+        reads.
         """
         since_s = time.monotonic()
         for entry in entries:

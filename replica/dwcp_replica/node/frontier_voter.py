@@ -4,9 +4,9 @@
                                                                                          │
     rows replaced <── collect, or take the image of somebody who has it <── agreed <─────┘
 
-A member votes for what another has voted for already, when it would have voted for it itself: it
-holds all below durably, for the time of retention by its own clock, and would strand nothing that
-it holds. Since when something has been here is kept beside the documents, by the wall clock.
+A member joins another member's vote if it could have proposed the same frontier: it has stored all
+earlier operations for the retention time, and none of its operations would be stranded. Arrival
+times are wall-clock times, saved with the documents.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from dwcp_replica.store import KeyStore
 
 LOOK_S: Final = 5.0
 WORTH_OPERATIONS: Final = 256
-"""A frontier that forgets fewer is not worth a vote."""
+"""A frontier that deletes fewer operations is not worth a vote."""
 MARKS_MAX: Final = 64
 VOTE_AGAIN_S: Final = 30.0
 DRAWN_MAX: Final = 8
-"""Images that wait for a quorum; others are drawn anew."""
+"""How many images are cached while they wait for a quorum. Others are recomputed."""
 
 _log = logging.getLogger(__name__)
 
 
 class Ages:
-    """How many of a document's operations have been here for a given time; outlives a restart.
+    """Tracks the age of a document's operations, across restarts.
 
-    A mark names the newest operation of its time: all that stand before it were here too, as long
-    as the document is not numbered anew. `saved` are the marks of an earlier life.
+    A mark records the newest operation at a given time. All earlier operations were here too,
+    unless the document was renumbered. `saved` are the marks from before a restart.
     """
 
     def __init__(self, saved: Mapping[str, Marks]) -> None:
@@ -59,7 +59,7 @@ class Ages:
         marks = self._marks.setdefault(document.name, deque())
         generation = self._generations.setdefault(document.name, document.generation)
         if generation != document.generation or (marks and marks[-1][0] > now_s):
-            marks.clear()  # numbered anew, or the clock was set back
+            marks.clear()  # renumbered, or the clock was set back
             self._generations[document.name] = document.generation
         while len(marks) > 1 and now_s - marks[1][0] >= retention_s:
             marks.popleft()
@@ -68,7 +68,7 @@ class Ages:
         return document.graph.numbers.get(marks[0][1], -1) + 1
 
     def mark(self, document: Document, now_s: float, retention_s: float) -> Marks | None:
-        """Note what is here now, all of it durable; the marks to be saved if there is a new one."""
+        """Mark the current operations, all durable. Returns the marks to save if one is new."""
         marks, graph = self._marks.setdefault(document.name, deque()), document.graph
         if not len(graph):
             return None
@@ -80,7 +80,7 @@ class Ages:
 
 
 class FrontierVoter:
-    """One member's part in forgetting."""
+    """One member's part in deleting old edits."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class FrontierVoter:
         documents.gossip.on_image = self._fetcher.take
 
     async def run(self) -> None:
-        """Look again and again, until cancelled."""
+        """Check periodically, until cancelled."""
         while True:
             await asyncio.sleep(self.look_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
             keys = self._keys()
@@ -137,7 +137,7 @@ class FrontierVoter:
     async def _vote(self, keys: KeyStore, document: Document, old: int, now_s: float) -> None:
         mine = self._signer().public_key
         votes = keys.frontiers.votes()
-        claims = Counter(  # ours too: two that each took the other's would swap for ever
+        claims = Counter(  # include ours, or two members could swap votes forever
             frontier
             for one in votes.values()
             for name, frontier in one.votes
@@ -146,7 +146,7 @@ class FrontierVoter:
         graph, name = document.graph, document.name
         said = votes[mine].votes if mine in votes else ()
         seen = document.generation, len(graph), old, frozenset(claims.items())
-        if self._looked.get(name) == seen:  # to look costs as much as there is to forget
+        if self._looked.get(name) == seen:  # the check costs as much as there is to delete
             if name in self._voted:
                 self._say(said, name, self._voted[name][0], now_s)
             return
@@ -168,7 +168,7 @@ class FrontierVoter:
             self._looked[name] = seen
 
     def _acceptable(self, document: Document, heads: Sequence[bytes], old: int) -> bool:
-        """Whether we hold all below these heads for long enough, and would strand nothing."""
+        """True if all operations below these heads are old enough, and none would be stranded."""
         graph = document.graph
         numbers = [graph.numbers.get(name, old) for name in heads]
         if len(heads) > FRONTIER_HEADS_MAX or max(numbers) >= old:

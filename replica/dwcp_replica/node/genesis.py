@@ -1,7 +1,7 @@
-"""How this process gets its genesis: by an authenticated offer, once and for ever.
+"""Receives this replica's genesis through an authenticated offer. It never changes afterwards.
 
-One that begins the cluster signs the genesis, which names it. One that joins later is given the
-complete genesis, the epoch records since, and the admin's anchor: an invitation.
+A founding member signs the genesis. A member that joins later gets an invitation: the complete
+genesis, all later epoch records, and the admin's anchor.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class MemberGenesis:
         return self._store(self._signed(offer))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Check an invitation to join a cluster that runs, and keep it durably.
+        """Check an invitation to a running cluster, and store it durably.
 
         Raises GenesisRefusedError.
         """
@@ -123,12 +123,12 @@ class MemberGenesis:
 
     @property
     def invitation(self) -> Invitation | None:
-        """What this replica was invited with; None for a member of genesis."""
+        """This replica's invitation; None for a founding member."""
         encoded = self._directory.invitation
         return None if encoded is None else _decode_invitation(encoded)
 
     async def ask_peers(self) -> None:
-        """While signatures are missing, look whether another member has them all."""
+        """While signatures are missing, check whether another member has them all."""
         timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while not self.complete.is_set():
@@ -146,7 +146,7 @@ class MemberGenesis:
         stored = self._directory.genesis
         assert stored is not None, "peers are known from the stored genesis"
         try:
-            # unverified TLS: a genesis is believed by the signatures on it
+            # TLS is not verified: the signatures authenticate the genesis
             async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
                 if response.status != 200:
                     return

@@ -1,8 +1,8 @@
-"""Whether a replica is healthy, and why another one is suspected: in words, from what is so now.
+"""Explains why this replica is unhealthy, or why it suspects another one.
 
-Healthy is who has committed recently, or is idle and able to: it votes, reaches a quorum, takes
-part in its view, and no request has waited for long. A process that was never given a genesis
-does none of that. A suspicion is one replica's own observation, and moves nobody by itself.
+A replica is healthy if it has committed recently, or is idle and able to commit: it votes, reaches
+a quorum, takes part in its view, and no request has waited long. A process without a genesis is not
+healthy. A suspicion is only one replica's observation and triggers no action.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from dwcp_replica.core.standing import Standing
 from dwcp_replica.node.engine import Engine
 
 PATIENCE_TIMEOUTS: Final = 3
-"""So many time-outs of a request may pass without progress before somebody is called ill."""
+"""A member is unhealthy after this many request timeouts without progress."""
 SILENT_MS_MAX: Final = 5000
-"""A member says where it stands several times within a time-out of a request."""
+"""A member sends its status several times per request timeout."""
 
 
 class Pulse:
-    """What the health of a member is judged by, over time; lives on the event loop."""
+    """Tracks a member's progress over time. Runs on the event loop."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -31,7 +31,7 @@ class Pulse:
         self._unable_since_ms: int | None = _now_ms()
 
     async def watch(self) -> None:
-        """Note when this member begins or ceases to take part in a view, for ever."""
+        """Record when this member starts or stops taking part in a view, until cancelled."""
         while True:
             await self._engine.until(lambda: self._engine.takes_part is not self._able)
             self._able = not self._able
@@ -39,7 +39,7 @@ class Pulse:
 
     @property
     def commit_age_ms(self) -> int | None:
-        """Milliseconds since an entry became final here; None before the first in this life."""
+        """Milliseconds since an entry became final here; None if none has since startup."""
         last_s = self._engine.committed_s
         return None if last_s is None else int((time.monotonic() - last_s) * 1000)
 
@@ -52,7 +52,7 @@ class Pulse:
 def illness(
     standing: Standing, now_ms: int, unable_ms: int | None, commit_age_ms: int | None
 ) -> str | None:
-    """Why a member does not commit, all in milliseconds; None while nothing is known against it.
+    """Why a member does not commit; None if it is healthy. Times are in milliseconds.
 
     `now_ms` is the engine's time. `unable_ms`: for how long it has taken no part in a view.
     """
@@ -71,9 +71,9 @@ def illness(
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """What is known of another member: what it said last, and since when nothing was heard.
+    """Another member's last status, and how long it has been silent.
 
-    `silence_ms` is None when nothing ever was; `lied`: there is a proof of that.
+    `silence_ms` is None if it has never sent anything. `lied` means that a lie is proven.
     """
 
     said: Status | None
@@ -82,7 +82,7 @@ class Contact:
 
 
 def suspicion(mine: Standing, other: Contact) -> Suspicion | None:
-    """Why another member can not be counted on now; None while nothing speaks against it."""
+    """Why another member is suspected; None if it is not."""
     said = other.said
     if other.lied:
         return "lied"

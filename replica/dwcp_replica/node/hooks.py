@@ -1,4 +1,4 @@
-"""Where tests let a replica lie: both hooks are absent in every ordinary start."""
+"""Hooks with which tests make a replica lie. They are never set in normal operation."""
 
 from __future__ import annotations
 

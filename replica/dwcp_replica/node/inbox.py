@@ -12,18 +12,18 @@ from dwcp_replica.core.epochs.protocol_choice import Preference
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What one member may have waiting here, at the engine and before it; then it is not read."""
+"""The queue limit of one member. Above it, the member's connection is not read."""
 TURN_MAX: Final = 32
 """Events of one member that are taken at once, so that a flood delays nobody else's messages."""
 OURS: Final = -1
-"""The queue of what the process itself has to say."""
+"""The queue for the process's own events."""
 
 
 class Inbox:
     """Queues with a bound that senders respect (`admits`).
 
-    What the process itself has to say (execution, hand-over) always fits: it is bounded by
-    what the core asked for.
+    The process's own events (execution, hand-over) are always accepted. The core's requests limit
+    their number.
     """
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Inbox:
         self.budget.charge(member, size_bytes)
 
     def drop(self, member: int, size_bytes: int) -> None:
-        """What was held is not wanted after all."""
+        """Stop counting a message that was discarded."""
         self._held[member] -= 1
         self.budget.charge(member, -size_bytes)
 

@@ -1,4 +1,4 @@
-"""Takes what members say to the engine: within bounds, and with signatures checked beforehand."""
+"""Passes members' messages to the engine, after checking limits and signatures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Intake:
         self.enter(record)
 
     def enter(self, record: EpochRecord) -> None:
-        """Another record is in force."""
+        """Switch to a new epoch record."""
         self._questions = SignatureFinder(self._genesis, record)
 
     def refused(self, sender: int | None, reason: str) -> None:
@@ -91,7 +91,7 @@ class Intake:
         self._inbox.put(Received(sender, message), held)
 
     def _is_fresh(self, envelope: Envelope) -> bool:
-        """False for what was answered already: a liar could have it ordered again for ever."""
+        """False if the request was already answered. A liar could otherwise replay it forever."""
         try:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:

@@ -11,7 +11,7 @@ from typing import Final, Literal
 LogFormat = Literal["json", "text"]
 
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
-"""Attributes that every log record has: what is not among them was given as `extra`."""
+"""The standard attributes of a log record. All others came from `extra`."""
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:

@@ -1,13 +1,13 @@
 """Keeps the log short, by saving a snapshot of the state and starting a new log file.
 
-    enough log --> the log begins anew (records that stand for all before, a segment of their own)
+    enough log --> a new segment starts, with records that summarize all earlier ones
                --> a snapshot of the committed state, which is at or above where those lead
                --> the segments before are removed, their headers archived
 
-The state that is committed when the log begins anew is the newest stable one, and the records
-reach down to it; the snapshot is copied later, so it stands there or above. A crash anywhere in
-between leaves the older snapshot with the longer log, or both. How much log is enough grows with
-the state, so that copying costs a constant share of what is written.
+When the new segment starts, the committed state is the newest stable one, and the segment's records
+reach back to it. The snapshot is copied later, so it is at least that new. A crash in between
+leaves the older snapshot with the longer log, or both snapshots. The size threshold grows with the
+state, so copying costs a constant share of all writes.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from dwcp_replica.node.config import LOG_BYTES_MIN
 from dwcp_replica.store import Store
 
 SPREAD_MAX: Final = 1.25
-"""All logs grow alike. Each member waits for up to a quarter more, or all would copy at once."""
+"""All logs grow at the same rate. Up to 25% of jitter keeps members from copying at once."""
 
 _log = logging.getLogger(__name__)
 
 
 class LogCompactor:
-    """Decides when the log begins anew, and does what follows beside the engine's work."""
+    """Decides when to compact the log, and does so in the background."""
 
     def __init__(
         self, wal: Wal | None, state: StateDirectory, archive: Path, log_bytes: int = LOG_BYTES_MIN
@@ -59,7 +59,7 @@ class LogCompactor:
 
     @property
     def snapshot_index(self) -> int:
-        """Where the newest snapshot stands; 0 before the first."""
+        """The log index of the newest snapshot; 0 before the first."""
         return self._state.snapshot_index
 
     @property
@@ -71,16 +71,16 @@ class LogCompactor:
         return self._wanted is not None
 
     def is_due(self, store: Store) -> bool:
-        """True when there is enough log, no snapshot is being made, and the state is one."""
+        """True if the log is large enough, no snapshot is running, and the state is complete."""
         if self._wal is None or self._wanted is not None or store.target is not None:
             return False
         enough = max(self._log_bytes, self._state.snapshot_bytes) * self._spread
         return self._wal.total_bytes - self._kept_bytes >= enough
 
     async def begin_anew(self, records: list[Record], saved: int, disk: Executor) -> None:
-        """Let the log begin with these records, and have `run` do what follows.
+        """Start a new segment with these records. `run` then makes the snapshot.
 
-        The committed state stands at `saved` or above. A full disk puts it off.
+        The committed state is at `saved` or later. A full disk postpones the compaction.
         """
         assert self._wal is not None, "only a log that is written begins anew"
         loop = asyncio.get_running_loop()
@@ -119,7 +119,7 @@ class LogCompactor:
         _log.info("log-cut", extra=extra)
 
     def _put_off(self, error: DiskFull) -> None:
-        """Try again after as much log again."""
+        """Retry after the log has grown by the same amount."""
         assert self._wal is not None, "a log that is written"
         self._kept_bytes = self._wal.total_bytes
         _log.warning("snapshot-put-off", extra={"detail": str(error)})

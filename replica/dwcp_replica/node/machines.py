@@ -1,4 +1,4 @@
-"""Loading the state machine that a cluster's owner embeds."""
+"""Loads a custom state machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dwcp_replica.store.machine import RecordsMachine, StateMachine
 
 
 class MachineNameError(ValueError):
-    """The name of a machine leads to none; the message says why."""
+    """The named state machine cannot be loaded. The message says why."""
 
 
 def load_machine(name: str | None) -> StateMachine | None:

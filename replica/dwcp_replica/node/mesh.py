@@ -1,7 +1,7 @@
-"""This replica's connections, as the engine's knowledge of its peers changes.
+"""Keeps this replica's connections in line with the engine's list of peers.
 
-The engine learns of peers by records and by orders of the admin (`Replica.peers`); the roster says
-who of them may connect and who is dialed; dialer and server do it.
+The engine learns of peers from records and admin orders (`Replica.peers`). The roster decides which
+may connect and which are dialed. The dialer and the server make the connections.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ Deliver = Callable[[int, PeerMessage | GossipMessage, int], Awaitable[None] | No
 
 
 class PeerDocuments(SecondLane, Protocol):
-    """What is said of documents, and who is told."""
+    """Sends and receives messages about documents."""
 
     def met(self, number: int) -> None:
-        """This peer's connection to us is a new one."""
+        """This peer has reconnected to us."""
         ...
 
 
 class _Lane:
-    """Documents are for members and learners: a former one is told nothing of them."""
+    """Sends documents only to members and learners, not to former members."""
 
     def __init__(self, roster: Roster, documents: PeerDocuments) -> None:
         self._roster = roster
@@ -56,9 +56,9 @@ class _Lane:
 
 
 class Mesh:
-    """Peers come and go; `deliver` gets what those say who may say something.
+    """Manages the peer connections, and passes permitted messages to `deliver`.
 
-    Whoever measures links sets `measured`, which gets pings and pongs.
+    Set `measured` to receive pings and pongs.
     """
 
     def __init__(
@@ -88,17 +88,17 @@ class Mesh:
         return LocalMember(self._genesis, record.epoch, signer, self._certificate)
 
     async def start(self, listen: Address, context: ssl.SSLContext) -> None:
-        """Listen for peers. Raises OSError when the address can not be bound."""
+        """Listen for peers. Raises OSError when the address cannot be bound."""
         await self.server.start(listen.host, listen.port, context)
 
     def know(self, members: Sequence[Member]) -> None:
-        """Take the engine's peers as they are now."""
+        """Update the list of peers from the engine."""
         if tuple(members) != self.roster.members:
             self.roster.know(members)
             self._follow()
 
     def enter(self, signer: Signer, record: EpochRecord) -> None:
-        """Another record is in force; `signer` holds the key that we are known by now."""
+        """Switch to a new epoch record. `signer` has our key for that epoch."""
         before = self.roster.local.signer.public_key
         self.roster.enter(self._local(signer, record), record)
         for number in filter(self.roster.is_former, self.roster.others()):
@@ -108,7 +108,7 @@ class Mesh:
             self.dialer.dial_anew()
 
     def settle(self) -> None:
-        """A quorum holds the epoch's start: former members are dialed no more, and sent away."""
+        """A quorum has the epoch's start. Stop dialing former members, and disconnect them."""
         self.roster.settle()
         self._over.set()
         self._follow()
@@ -125,7 +125,7 @@ class Mesh:
         await self.server.close()
 
     def connected(self, number: int) -> bool:
-        """True while our connection to this peer stands."""
+        """True while our connection to this peer is open."""
         return self.dialer.connected(number)
 
     @property
@@ -147,7 +147,7 @@ class Mesh:
             self._follow()
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:
-        """Pass a message on, unless its sender may only be told that it is no member."""
+        """Deliver a message, unless its sender was removed and may only learn of that."""
         is_document = isinstance(message, GossipMessage)
         former = self.roster.is_former(sender) if is_document else self.roster.is_over(sender)
         if former and not isinstance(message, Status):

@@ -1,4 +1,4 @@
-"""Which orders of the admin a replica takes, and what it says to the others."""
+"""Checks the admin's orders, and explains refusals."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.epochs.triggers import switch_fault
 
 Refusal = tuple[str, str]
-"""An enumerated word, and a sentence."""
+"""A reason code and a message."""
 
 _SENTENCES: Final = {
     "switch-epoch": "the order is for epoch {order}, and this replica is in epoch {epoch}: "
@@ -48,7 +48,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
-    """Why a member can not have this name; one that keeps its certificate changes its key."""
+    """Why a member cannot have this name; one that keeps its certificate changes its key."""
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]

@@ -1,7 +1,7 @@
 """Cut links between members on one machine, for tests of partitions (DWCP_TEST_CUTS: the file).
 
-A file says whom each member does not reach: {"a": ["c", "d"], "c": ["a"], ...}. It is read again
-and again, so that a test cuts and mends while the processes run.
+A file lists the peers that each member cannot reach: {"a": ["c", "d"], "c": ["a"], ...}. It is
+polled, so a test can cut and restore links while the processes run.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 def cuts_of(path: Path, name: str) -> frozenset[str]:
-    """Whom this member does not reach now; nobody while there is no readable file."""
+    """The peers that this member cannot reach; none if the file is unreadable."""
     try:
         said = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]])
     except (OSError, msgspec.DecodeError):
@@ -29,7 +29,7 @@ def cuts_of(path: Path, name: str) -> frozenset[str]:
 
 
 async def follow_cuts(path: Path, name: str, cut: Callable[[Collection[str]], None]) -> None:
-    """Cut and mend as the file says, until cancelled."""
+    """Cut and restore links as the file says, until cancelled."""
     before: frozenset[str] = frozenset()
     while True:
         now = cuts_of(path, name)

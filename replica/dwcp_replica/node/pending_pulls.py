@@ -1,8 +1,8 @@
 """Holds the pulls of watching clients until a matching event happens.
 
-A pull is answered at once if what it asks for has happened, or when it does, or with nothing new
-after `PROGRESS_S`, so that the client knows how far the history has come. What happens is held
-against all waiting pulls once: by key for those that watch one, one after the other for the others.
+A pull is answered as soon as a matching event exists. After `PROGRESS_S` it gets an empty answer,
+which tells the client the current revision. Each event is matched against the waiting pulls once:
+by lookup for pulls of a single key, and one by one for the rest.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from dwcp_replica.store.watch_events import PulledEvents, covers, look
 
 PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
-"""Looking gives way to the event loop after this long."""
+"""Matching yields to the event loop after this long."""
 PULLS_MAX: Final = 16_384
 PULLS_PER_CLIENT_MAX: Final = 4096
 PAGE_BYTES_MAX: Final = 1024 * 1024
 PAGE_EVENTS_MAX: Final = 10_000
-"""Events that one page is looked for in; one that ends within them is pulled on by its client."""
+"""The maximum number of events scanned for one page. The client pulls again for the rest."""
 
 Answering = Callable[[Answer], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Waiting:
-    """A pull; up to `quiet` nothing is there for it."""
+    """A waiting pull. No event up to `quiet` matches it."""
 
     client: bytes
     pull: Pull
@@ -66,7 +66,7 @@ class PendingPulls:
         return len(self._waiting)
 
     def enter(self, client: bytes, pull: Pull, answer: Answering) -> bool:
-        """Take a pull in; False when there are too many. A watch's newer one replaces its older."""
+        """Add a pull, replacing the same watch's older one. False if there are too many."""
         request = pull.digest()
         place = (answer, pull.watch)
         if place not in self._waiting and (
@@ -87,17 +87,17 @@ class PendingPulls:
             self._drop(place)
 
     def is_behind(self) -> bool:
-        """True when revisions were made that waiting pulls were not held against."""
+        """True if there are new revisions to match against the waiting pulls."""
         return self._store.revision != self._told_revision
 
     def catch_up(self) -> None:
-        """Hold them against the pulls, soon."""
+        """Schedule the matching of new revisions."""
         self._told_revision = self._store.revision
         self._filled.set()
 
     async def run(self) -> None:
         """Answer what can be answered, until cancelled."""
-        self._filled.set()  # something may wait since the last start
+        self._filled.set()  # work may be left from before a restart
         while True:
             try:
                 async with asyncio.timeout(self._patience_s()):
@@ -124,7 +124,7 @@ class PendingPulls:
                 began_s = time.monotonic()
 
     def _due(self) -> list[_Waiting]:
-        """The pulls that arrived, that something matches, or that have waited long."""
+        """The pulls that are new, match an event, or have waited long."""
         before = (self._seen_revision, LAST)
         due = dict.fromkeys(self._matched())
         for waiting in due:
@@ -141,7 +141,7 @@ class PendingPulls:
         return [waiting for waiting in due if self._is_here(waiting)]
 
     def _matched(self) -> Iterator[_Waiting]:
-        """The pulls that something new may be for."""
+        """The pulls that new events may match."""
         revision = self._store.revision
         if not self._waiting or revision <= self._seen_revision:
             self._seen_revision = revision
@@ -151,7 +151,7 @@ class PendingPulls:
         spans: list[_Waiting] = []
         for waiting in self._waiting.values():
             if waiting in new:
-                continue  # looked for in all that there is
+                continue  # search the whole history
             if waiting.pull.range_end:
                 spans.append(waiting)
             else:
@@ -172,7 +172,7 @@ class PendingPulls:
         return self._waiting.get((waiting.answer, waiting.pull.watch)) is waiting
 
     def _answer(self, waiting: _Waiting) -> None:
-        """Answer a pull, unless nothing is there for it and it has only begun to wait."""
+        """Answer a pull, unless nothing matches and it has not waited long."""
         if not self._is_here(waiting):
             return
         pull = waiting.pull

@@ -1,8 +1,8 @@
-"""How long entries stay in each phase of agreement, read off what the core emits.
+"""Measures how long entries stay in each phase of consensus, from the core's effects.
 
 The core has no clock; its effects say when an entry was accepted (its record), when it was
 prepared (its first certificate) and when it was final (it is executed). Times are taken where
-the core is stepped, so they hold the waiting for votes, not the disk's work after them.
+the core is stepped, so they include waiting for votes, but not the disk writes that follow.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from prometheus_client import Histogram
 from dwcp_replica.core.effects import CertificateRecord, EntryRecord, Ready
 
 WHOLE_MAX: Final = 32
-"""Entries whose whole time is remembered."""
+"""The number of recent entries whose total time is kept."""
 
 
 class PhaseClock:
@@ -36,7 +36,7 @@ class PhaseClock:
 
     @property
     def commit_ms(self) -> float | None:
-        """The median time from accepting an entry to knowing it final, of the latest; or None."""
+        """The median time from acceptance to finality of recent entries, or None."""
         return median(self._whole_s) * 1000 if self._whole_s else None
 
     def note(self, ready: Ready) -> None:

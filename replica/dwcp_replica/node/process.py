@@ -1,10 +1,9 @@
 """The replica process from start to stop: waiting, running, or refusing to run.
 
     Waiting ──genesis complete, or invited──> Running ──no member any more──> Removed
-       └──────────────── the directory can not be used ──────────> Refused
+       └──────────────── the directory cannot be used ──────────> Refused
 
-A restart in any phase goes on where it was: what a phase rests on is on the disk before it
-begins.
+A restart resumes in the same phase, because each phase's data is saved before it starts.
 """
 
 from __future__ import annotations
@@ -81,7 +80,7 @@ class ReplicaProcess:
         self._removed = False
 
     async def run(self) -> int:
-        """Live until SIGTERM or SIGINT; return the exit code.
+        """Run until SIGTERM or SIGINT; return the exit code.
 
         Whatever fails, in a task or here, comes out as an ExceptionGroup.
         """
@@ -133,8 +132,8 @@ class ReplicaProcess:
     def _client_context(self) -> ssl.SSLContext | None:
         """The TLS context of the client port; None for plain HTTP.
 
-        A member whose directory is refused has no certificate of its own, and makes one that
-        nobody knows: probes reach it, and clients refuse it.
+        A member with an unusable directory has no certificate, so it creates a temporary one.
+        Probes can then reach it, but clients refuse it.
         """
         files, directory = self.config.client_tls_files, self._directory
         if files is not None:
@@ -146,7 +145,7 @@ class ReplicaProcess:
         return server_context(directory.tls_certificate_path, directory.tls_key_path)
 
     def _refuse(self, fault: DataFault) -> int | None:
-        """Note why this process can not run; the exit code, or None when it is to stay up."""
+        """Record why this process cannot run. Returns the exit code, or None to stay up."""
         reason = _REASONS.get(type(fault), "foreign")
         self._removed = isinstance(fault, RemovedMember)
         self.metrics.start_refused.labels(reason).set(1)
@@ -172,7 +171,7 @@ class ReplicaProcess:
         return EXIT_STOPPED
 
     async def _wait_for_genesis(self, tasks: asyncio.TaskGroup) -> bool:
-        """Wait; False when the process is to stop first."""
+        """Wait. Returns False if the process is asked to stop first."""
         assert self._keeper is not None, "opened"
         stop = tasks.create_task(self._stop.wait())
         complete = tasks.create_task(self._keeper.complete.wait())
@@ -184,12 +183,12 @@ class ReplicaProcess:
         return not self._stop.is_set()
 
     async def _restore(self) -> bool:
-        """Take the first state from a backup, where one is named; False when it is to stop."""
+        """Restore the initial state from a backup, if one is set. False if asked to stop."""
         directory, signed, source = self._directory, self.genesis(), self.config.restore
         assert directory is not None, "opened"
         assert signed is not None, "complete"
         if directory.invitation is not None:
-            return True  # who joins learns the state from the members
+            return True  # a joining member gets the state from the others
         while source is not None and restore_backup.is_due(directory, signed):
             self._hindrance = f"taking the state from {source}"
             try:
@@ -229,7 +228,7 @@ class ReplicaProcess:
         return running
 
     async def _work(self, running: RunningReplica) -> None:
-        """Run the member until the process is to stop."""
+        """Run the member until the process is asked to stop."""
         try:
             if self._stop.is_set():
                 return  # while the log was read
@@ -243,7 +242,7 @@ class ReplicaProcess:
                 _log.info("running", extra={"final": running.replay_upto, "mute": running.mute})
                 await self._until_over(running)
                 await running.hand_over()
-                # Clients send to others from now on: what they sent here later would be lost.
+                # Make clients switch to other members now, or their next requests would be lost.
                 self.running = None
                 await self._api.hang_up()
                 await running.flush()
@@ -255,14 +254,14 @@ class ReplicaProcess:
             await self._retire(running)
 
     async def _until_over(self, running: RunningReplica) -> None:
-        """Wait until the process is to stop, or the cluster goes on without this member."""
+        """Wait until the process is asked to stop, or this member is removed."""
         waits = [asyncio.create_task(e.wait()) for e in (self._stop, running.removed)]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         for task in waits:
             task.cancel()
 
     async def _retire(self, running: RunningReplica) -> None:
-        """Erase the key, and go on only to say so."""
+        """Erase the key, and keep running only to report the removal."""
         assert self._directory is not None, "it ran"
         epoch = running.record.epoch
         self._directory.retire(epoch)
@@ -299,7 +298,7 @@ class ReplicaProcess:
         return self.running.hindrance()
 
     def identity(self) -> Identity | None:
-        """Key, certificate, proof and MAC; None when the directory can not be used."""
+        """Key, certificate, proof and MAC; None when the directory cannot be used."""
         return None if self._keeper is None else self._keeper.identity
 
     def genesis(self) -> SignedGenesis | None:
@@ -307,7 +306,7 @@ class ReplicaProcess:
         return None if self._keeper is None else self._keeper.genesis
 
     def offer_genesis(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
-        """Take a genesis in. Raises GenesisRefusedError."""
+        """Accept a genesis. Raises GenesisRefusedError."""
         if self._keeper is None:
             raise GenesisRefusedError(503, "refused", self.refusal or "starting")
         try:
@@ -316,13 +315,13 @@ class ReplicaProcess:
             raise self._failed(fault) from fault
 
     def _failed(self, fault: LocalFault) -> GenesisRefusedError:
-        """The disk failed: whoever asked is told, and the process ends."""
+        """The disk failed. Report it to the caller and end the process."""
         self._fault = fault
         self.stop()
         return GenesisRefusedError(500, "disk", str(fault))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Take an invitation in. Raises GenesisRefusedError."""
+        """Accept an invitation. Raises GenesisRefusedError."""
         if self._keeper is None:
             raise GenesisRefusedError(503, "refused", self.refusal or "starting")
         try:
@@ -344,17 +343,17 @@ class ReplicaProcess:
         return None if self.running is None else self.running.certified
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """What proves the saved state, with a view of it; None while nothing does."""
+        """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""
         return None if self.running is None else self.running.engine.backup()
 
     def order(self, order: AdminSwitch, *, learn: bool) -> tuple[str, str] | None:
-        """Take an order of the admin; else an enumerated word and a sentence why not."""
+        """Accept an order of the admin, or return a reason code and a message."""
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         return self.running.order(order, learn=learn)
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
-        """Make or show the next identity key; else an enumerated word and a sentence why not."""
+        """Create or return the next identity key, or return a reason code and a message."""
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         try:
@@ -365,7 +364,7 @@ class ReplicaProcess:
             return "disk", str(fault)
 
     def status(self) -> StatusView:
-        """Where the replica stands."""
+        """The replica's status."""
         return process_status.status(
             self.config, self.started_at, self.phase, self.readiness(), self.record, self.running
         )
@@ -386,7 +385,7 @@ class ReplicaProcess:
         return [] if self.running is None else process_status.evidence(self.running)
 
     def refresh_metrics(self) -> None:
-        """Set the gauges to what is so now."""
+        """Update the gauges."""
         if self._directory is not None:
             self.metrics.directory_refusals.set(self._directory.refusals())
         process_status.refresh(self.metrics, self.readiness(), self.running)

@@ -36,11 +36,11 @@ from dwcp_replica.store.modes import network_of
 VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
-"""Of who follows, and of who leads."""
+"""The role names of a follower and of a leader."""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
-    """The room on its disk; None if there is no such directory, which `reason` then says."""
+    """The disk space; None if the directory is missing, which `reason` then reports."""
     try:
         return shutil.disk_usage(directory).free
     except OSError:
@@ -96,7 +96,7 @@ def evidence(running: RunningReplica) -> list[EvidenceView]:
 
 
 def refresh(metrics: ReplicaMetrics, hindrance: str | None, running: RunningReplica | None) -> None:
-    """Set the gauges to what is so now."""
+    """Update the gauges."""
     metrics.ready.set(hindrance is None)
     metrics.healthy.set(illness_of(hindrance, running) is None)
     if running is None:
@@ -224,7 +224,7 @@ def _modes(running: RunningReplica) -> ModesView:
 
 
 def _held(record: EpochRecord, by_genesis: Mode | None) -> str | None:
-    """The mode that the admin holds, or that the genesis did from the start."""
+    """The mode that the admin has forced, or that the genesis has fixed."""
     if record.forced is not None:
         return MODE_OF[record.forced]
     return None if by_genesis is None else by_genesis.value

@@ -1,9 +1,9 @@
-"""How much of each author's edits a member keeps, and what it still takes from clients.
+"""Limits how many bytes of edits a member accepts from each author.
 
-A quota is no rule of validity: what is over it at one member may not be at another, and replicas
-must judge operations alike. So it holds at the door only, as roles do: an operation over it is not
-taken from clients or from the log, stays `local` with its author, and comes again when collection
-has made room. What members bring each other always counts.
+A quota does not affect validity: usage differs between members, but all must agree on which
+operations are valid. So quotas, like roles, apply only on admission. An operation over the quota is
+not accepted from clients or from the log. It stays `local` with its author, and is sent again after
+garbage collection has freed space. Operations from other members are always accepted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Quotas:
             self.renew(document)
 
     def add(self, document: str, operation: Operation) -> None:
-        """An operation is kept from now on."""
+        """Count a stored operation."""
         self._documents.setdefault(document, Counter())[operation.author] += len(operation.body)
         self._authors[operation.author] += len(operation.body)
 
@@ -43,7 +43,7 @@ class Quotas:
         return self._authors[author]
 
     def within(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """Those that their authors have room for."""
+        """The operations that fit their authors' quotas."""
         bytes_max = self._limit()
         if not bytes_max:
             return tuple(operations)
@@ -57,7 +57,7 @@ class Quotas:
         return tuple(kept)
 
     def _limit(self) -> int:
-        """What the settings say now; 0: no limit."""
+        """The current quota; 0 for no limit."""
         keys = self.keys()
         if keys is not None and keys.strategies.version != self._version:
             self._version = keys.strategies.version

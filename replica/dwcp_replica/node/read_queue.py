@@ -1,8 +1,8 @@
 """Answers reads that need no log entry. Clients are served in turn, for a short time each.
 
-Only a replica that has executed at least as far as ever before may answer (`ready`): the clients
-count on it that whoever has confirmed a write shows it from then on (client/dwcp/reads.py). After
-a restart the log is executed again from the start, and what its end is final for is learned anew.
+A replica may answer only if it has executed at least as far as ever before (`ready`). Clients rely
+on a replica never hiding a write that it has confirmed (client/dwcp/reads.py). After a restart, the
+replica replays its log and must learn again which of the last entries are final.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from dwcp_replica.store import RefusalReason, Store
 QUERIES_MAX: Final = 512
 QUERIES_PER_CLIENT_MAX: Final = 64
 BYTES_MAX: Final = 32 * 1024 * 1024
-"""Of the bodies of all queries that wait here."""
+"""The limit for the bodies of all waiting queries."""
 SLICE_S_MAX: Final = 0.01
-"""Reading gives way to the event loop after this long."""
+"""Reading yields to the event loop after this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class ReadQueue:
         self._filled = asyncio.Event()
 
     def admits(self, query: Query) -> bool:
-        """True while there is room for one more of this client."""
+        """True if this client may queue another query."""
         return (
             self._held[query.client] < QUERIES_PER_CLIENT_MAX
             and self._held.total() < QUERIES_MAX
@@ -60,25 +60,25 @@ class ReadQueue:
         )
 
     def hold(self, query: Query) -> None:
-        """Count a query that is under way to here, until `leave`."""
+        """Count an incoming query, until `leave`."""
         self._held[query.client] += 1
         self._held_bytes += len(query.body)
 
     def leave(self, query: Query) -> None:
-        """A query is answered, or was not worth one."""
+        """Stop counting a query that was answered or dropped."""
         self._held[query.client] -= 1
         if not self._held[query.client]:
             del self._held[query.client]
         self._held_bytes -= len(query.body)
 
     def enter(self, query: Query, body: QueryBody, then: Callable[[int, int, bytes], None]) -> None:
-        """Have a held query answered: `then` gets index, revision and encoded results."""
+        """Queue a counted query. `then` gets the index, the revision and the encoded results."""
         self._queues.setdefault(query.client, deque()).append(_Waiting(query, body, then))
         self._filled.set()
 
     async def run(self) -> None:
         """Answer what waits, until cancelled."""
-        self._filled.set()  # something may wait since the last start
+        self._filled.set()  # work may be left from before a restart
         while True:
             await self._filled.wait()
             self._filled.clear()
@@ -90,7 +90,7 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     def _next(self) -> _Waiting:
-        """One of each client in turn."""
+        """Serve one query of each client in turn."""
         client, queue = self._queues.popitem(last=False)
         waiting = queue.popleft()
         if queue:
@@ -100,7 +100,7 @@ class ReadQueue:
     def _serve(self, waiting: _Waiting) -> None:
         self.leave(waiting.query)
         if self._store.target is not None:
-            return  # the state is being fetched since the query came: the client asks elsewhere
+            return  # a state transfer has started meanwhile: the client asks elsewhere
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)
 

@@ -3,8 +3,8 @@
     client ──Claim(others)──> member ──Claim──> other members
     client <────Receipt────── member <─Receipts─┘
 
-A receipt is signed by its member, so that it does not matter who brings it. Members are answered
-with what is durable at the moment, and keep nothing for each other: the client claims again.
+Receipts are signed, so any member can relay them. A member answers other members only for
+operations that are already durable, and keeps no state for them: the client retries.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ WAITING_MAX: Final = 65_536
 class ReceiptWaiters:
     """What clients claimed from one member.
 
-    `make` gives this member's receipt for an operation of a document, or None while it holds it
-    not durably. `send` gives a receipt to a client.
+    `make` gives this member's receipt for an operation of a document, or None if the operation is
+    not durable yet. `send` gives a receipt to a client.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class ReceiptWaiters:
             self._pass_on(link, claim)
 
     def _pass_on(self, link: Link, claim: Claim) -> None:
-        """Ask the other members; of a client's wishes the newest CLAIMS_MAX count."""
+        """Ask the other members. Only a client's newest CLAIMS_MAX claims are kept."""
         asked = self._passed_on.setdefault(link, {})
         for operation in claim.operations:
             asked.pop(operation, None)
@@ -60,14 +60,14 @@ class ReceiptWaiters:
             self._gossip.tell(member, Claim(claim.document, claim.operations))
 
     def answer(self, member: Link, claim: Claim) -> None:
-        """Another member asks for a client of its."""
+        """Another member asks on behalf of a client."""
         made = (self._make(claim.document, operation) for operation in claim.operations)
         receipts = tuple(receipt for receipt in made if receipt is not None)
         if receipts:
             self._gossip.tell(member, Receipts(receipts))
 
     def hand_over(self, member: Link, receipts: Sequence[Receipt]) -> None:
-        """Another member's receipts go to who asked, one for each time; clients verify them."""
+        """Relay another member's receipts, once per claim. Clients verify them."""
         for receipt in receipts:
             for link, asked in self._passed_on.items():
                 told = asked.get(receipt.operation)
@@ -83,7 +83,7 @@ class ReceiptWaiters:
                 self._send(link, receipt)
 
     def stranded(self, operation: bytes) -> None:
-        """An operation has no place any more: nobody is told that it is held."""
+        """An operation was dropped, so it gets no receipt."""
         self._waiting.pop(operation, None)
 
     def leave(self, link: Link) -> None:

@@ -29,7 +29,7 @@ def key_refusal(
     settling: bool,
     mute: str | None,
 ) -> Refusal | None:
-    """Why no key is made, as a word and a sentence; `records` are genesis and the present one."""
+    """A reason code and message, if refused. `records` are the genesis and the current record."""
     genesis, record = records
     scope = scope_of(genesis, record)
     name = "no member" if me is None else record.members[me].name

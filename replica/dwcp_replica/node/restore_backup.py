@@ -1,8 +1,8 @@
 """Restores a member's first state from the backup that the genesis names.
 
-Before it votes, once: fetch the backup, check every part, and have the state that comes of it in a
-synced snapshot. A file says that this is done; until then a start begins again. A member that
-joins later has no backup to read: it gets the state from the others.
+Before its first vote, the member fetches the backup, checks every part, and saves the state in a
+synced snapshot. A marker file records success; without it, the next start repeats the restore.
+Members that join later get the state from the others instead.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ _log = logging.getLogger(__name__)
 
 
 class RestoreError(Exception):
-    """The backup could not be taken in; says why. It is tried again."""
+    """The backup could not be restored. The restore will be retried."""
 
 
 def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
-    """True while the state that the genesis names was not taken in, and no log is above it."""
+    """True if the state that the genesis names is not restored yet, and no log follows it."""
     if signed.origin is None or (directory.path / DONE).exists():
         return False
     return not any(directory.wal_path.iterdir())
@@ -50,7 +50,7 @@ def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
 async def restore(
     directory: DataDirectory, signed: SignedGenesis, source: str, machine: str | None
 ) -> None:
-    """Fetch the backup at `source`, a path or an http URL, and take it in. Raises RestoreError."""
+    """Fetch the backup at `source`, a path or an http URL, and restore it. Raises RestoreError."""
     path = Path(source)
     fetched = directory.path / FETCHED
     try:
@@ -70,7 +70,7 @@ async def restore(
 
 
 async def _fetch(url: str, path: Path) -> None:
-    """Download a backup; what it says is checked when it is taken in."""
+    """Download a backup. It is verified during the restore."""
     async with aiohttp.ClientSession(timeout=_TIMEOUT) as http, http.get(url) as response:
         response.raise_for_status()
         with path.open("wb") as file:
@@ -79,14 +79,14 @@ async def _fetch(url: str, path: Path) -> None:
 
 
 def pieces_of(path: Path) -> Iterator[bytes]:
-    """A file's bytes, some at a time. Raises OSError."""
+    """Read a file in chunks. Raises OSError."""
     with path.open("rb") as file:
         while piece := file.read(READ_BYTES):
             yield piece
 
 
 def read_backup(path: Path, records: StateRecords, machine: str | None = None) -> Importer:
-    """Take a whole backup into records, every part checked.
+    """Load a backup into records, and verify every part.
 
     Raises OSError, BackupDamagedError, BackupFaultError.
     """
@@ -102,7 +102,7 @@ def _take_in(
     state = StateDirectory.open(directory.state_path)
     try:
         if state.records.target is None:
-            # what an earlier try has taken in is nothing yet, and is not read again
+            # data from an earlier attempt is incomplete, and is not used
             for key in [key for key, _ in state.records.scan(b"")]:
                 state.records.remove(key)
         importer = read_backup(path, state.records, machine)

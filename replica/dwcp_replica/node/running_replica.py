@@ -1,4 +1,4 @@
-"""A member that runs: its engine, log, store, peers and clients."""
+"""A running member: its engine, log, store, peers and clients."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class HaltedError(Exception):
 
 
 class RunningReplica:
-    """Joins what was recovered with peers and clients. Implements engine.Effects."""
+    """Connects the recovered state to peers and clients. Implements engine.Effects."""
 
     def __init__(
         self,
@@ -185,7 +185,7 @@ class RunningReplica:
             self.documents,
         )
         self.mesh.know(found.core.peers)
-        self.mesh.enter(signer, self.record)  # of all whom ended epochs named, who is a member
+        self.mesh.enter(signer, self.record)  # marks which known peers are current members
         self.documents.wakes(self.mesh.dialer)
         self.documents.ask(self._key_store)
         self.modes = ModeAgent(
@@ -200,13 +200,13 @@ class RunningReplica:
         )
 
     async def start(self, listen: Address) -> None:
-        """Listen for peers. Raises OSError when the address can not be bound."""
+        """Listen for peers. Raises OSError when the address cannot be bound."""
         directory = self._directory
         context = server_context(directory.tls_certificate_path, directory.tls_key_path)
         await self.mesh.start(listen, context)
 
     def start_parts(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Start everything that a running member does; what must not fail ends the group."""
+        """Start all tasks of a member. If a vital task fails, the group ends."""
         parts: list[tuple[str, Work]] = [
             ("engine", self.engine.run),
             ("signatures", self._gate.run),
@@ -223,16 +223,16 @@ class RunningReplica:
         return [self.supervisor.start(group, *part) for part in parts]
 
     def _key_store(self) -> KeyStore | None:
-        """Where documents find what is agreed; None while the state is being fetched."""
+        """The store with the documents' agreed settings; None during a state transfer."""
         return None if self.store.target is not None else self.store.key_store
 
     def _submit(self, envelope: Envelope) -> None:
-        """Put something of this member's own into the log, while it is a member."""
+        """Submit this replica's own request to the log, if it is a member."""
         if self.me is not None:
             self.engine.inbox.put(Submit(envelope))
 
     async def _notice(self) -> None:
-        """Tell those who wait for events whenever something was executed."""
+        """Notify watches whenever entries were executed."""
         pulls = self.admission.pulls
         while True:
             await self.engine.until(pulls.is_behind)
@@ -261,7 +261,7 @@ class RunningReplica:
     def _may_read(self, reads: Sequence[Read]) -> bool:
         """True once everything is executed that this member may have confirmed before it started.
 
-        What was executed stood in the log, durably; that it was final may not have been written.
+        Executed entries are durable in the log, but their finality may not have been recorded.
         """
         executed = self.store.applied_index - self.store.in_entry
         if self.mute is not None or self.store.target is not None or executed < self._read_from:
@@ -279,7 +279,7 @@ class RunningReplica:
         return self.engine.certified
 
     def _outside(self) -> str:
-        """What a replica says of itself that is no member."""
+        """The status message of a replica that is not a member."""
         epoch = self.record.epoch
         if self.was_member:
             return f"removed: it is no member of epoch {epoch}, whose members are not all ready yet"
@@ -287,7 +287,7 @@ class RunningReplica:
 
     @property
     def signer(self) -> Signer:
-        """The key that the present record knows this replica by."""
+        """This replica's key in the current record."""
         return self._keys.of(self.record)[0]
 
     @property
@@ -304,7 +304,7 @@ class RunningReplica:
         return (self.genesis, *(one.record for one in self.certified))
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
-        """Make this member's next key, or show the one that is made; or why not.
+        """Create or return this member's next key, or return the reason for refusing.
 
         Raises DiskFailure.
         """
@@ -323,7 +323,7 @@ class RunningReplica:
         return show_key(request, scope, self.signer, following)
 
     def order(self, order: AdminSwitch, *, learn: bool) -> Refusal | None:
-        """Take an order of the admin; else an enumerated word and a sentence why not.
+        """Accept an order of the admin, or return a reason code and a message.
 
         With `learn` its new members may fetch from now on, and nothing else happens.
         """
@@ -360,7 +360,7 @@ class RunningReplica:
         )
 
     async def hand_over(self) -> None:
-        """Give up the primary role if it is mine, for HAND_OVER_S_MAX at most."""
+        """Hand over if this member is the primary. Waits at most HAND_OVER_S_MAX."""
         standing = self.engine.standing
         if standing.active and standing.primary == self.me and self.mute is None:
             self.engine.inbox.put(HandOver())
@@ -368,7 +368,7 @@ class RunningReplica:
             _log.info("handed-over" if moved else "hand-over-timed-out")
 
     async def flush(self) -> None:
-        """Let out what is on its way, for FLUSH_S_MAX at most."""
+        """Flush pending output. Waits at most FLUSH_S_MAX."""
         await self._within(FLUSH_S_MAX, None)
 
     async def _within(self, seconds: float, view: int | None) -> bool:
@@ -488,7 +488,7 @@ class RunningReplica:
                 self._settled()
 
     def _settled(self) -> None:
-        """A quorum holds the start of the epoch: who was removed is needed no more."""
+        """A quorum has the start of the epoch, so removed members are no longer needed."""
         self.settled = True
         self.mesh.settle()
         if self.me is None and self.was_member:

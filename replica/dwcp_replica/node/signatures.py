@@ -1,9 +1,8 @@
 """Checks signatures on other threads before the core asks for them.
 
-PyNaCl releases the interpreter lock while it verifies, so a batch's hundreds of client
-signatures need not stop the event loop. What was found good is remembered; the core asks the
-same verifier the same question and finds it answered. It still asks, so correctness never
-rests on what this module thought worth checking.
+PyNaCl releases the interpreter lock while it verifies, so a batch's hundreds of client signatures
+need not stop the event loop. Valid signatures are cached in the verifier that the core uses. The
+core still verifies each one, so correctness never depends on this module.
 """
 
 from __future__ import annotations
@@ -47,18 +46,18 @@ from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import SIGNATURE_BYTES
 
 Check = tuple[bytes, bytes, bytes]
-"""A question: public key, message, signature."""
+"""A signature to check: public key, message, signature."""
 
 CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1
 """The turn that all clients share at the gate."""
 INLINE_CHECKS_MAX: Final = 8
-"""So few are quicker done at once than handed to a thread."""
+"""Up to this many signatures are faster to check inline than on a thread."""
 CHECKS_AT_ONCE_MAX: Final = 2048
 
 
 class SignatureFinder:
-    """The signatures that the core will ask about, for each kind of message."""
+    """Finds the signatures that the core will verify, for each kind of message."""
 
     def __init__(self, genesis: EpochRecord, record: EpochRecord) -> None:
         self._genesis = genesis.hash()
@@ -68,16 +67,16 @@ class SignatureFinder:
         self._clients = frozenset([c.key for c in record.clients] + self._keys)
 
     def envelope(self, envelope: Envelope) -> Check:
-        """The question about a client's signature."""
+        """The check of a client's signature."""
         signed = envelope_signing_bytes(self._genesis, envelope.body)
         return (envelope.client, signed, envelope.sig)
 
     def query(self, query: Query) -> Check:
-        """The question about a client's signature."""
+        """The check of a client's signature."""
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """The questions about a peer's message, as many as are worth asking beforehand."""
+        """The signatures in a peer's message that are worth checking in advance."""
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
     def _message(self, message: PeerMessage) -> Iterator[Check]:
@@ -190,7 +189,7 @@ def _check_all(checks: list[Check]) -> list[bool]:
 INLINE_BYTES_MAX: Final = 65_536
 """Signatures over more than this are checked in a thread."""
 QUICK_BYTES_MAX: Final = INLINE_CHECKS_MAX * SIGNATURE_BYTES
-"""A message of no more than this can not hold more signatures than are checked inline."""
+"""A message up to this size cannot contain more signatures than are checked inline."""
 
 
 def is_quick(message: PeerMessage, size_bytes: int) -> bool:
@@ -214,10 +213,10 @@ def _signed_in(entry: Entry) -> int:
 
 
 class SignatureGate:
-    """Passes things on once their signatures were looked at, in order for each sender.
+    """Passes messages on after checking their signatures, in order for each sender.
 
-    Senders take turns, so that one that sends much waits for itself. What needs little work
-    passes at once while nothing of its sender waits: a thread would cost more than it saves.
+    Senders take turns, so a busy sender delays only itself. A cheap message passes immediately if
+    its sender's queue is empty, because a thread would cost more than it saves.
     """
 
     def __init__(self, verifier: Ed25519Verifier, threads: Executor) -> None:
@@ -228,18 +227,18 @@ class SignatureGate:
         self._wake = asyncio.Event()
 
     def __len__(self) -> int:
-        """How many things wait here."""
+        """The number of waiting messages."""
         return sum(map(len, self._queues.values())) + self._checking.total()
 
     def waiting(self, sender: int) -> int:
-        """How many things of one sender wait here."""
+        """The number of waiting messages from one sender."""
         return len(self._queues.get(sender, ())) + self._checking[sender]
 
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> None:
-        """Call `then` once the core's questions about a peer's message are answered.
+        """Call `then` after the signatures in a peer's message have been checked.
 
-        With little to ask it is called at once and the core does the work: it does not ask
-        about messages that come too late to matter.
+        With few signatures, `then` is called immediately and the core checks them. The core skips
+        messages that arrive too late to matter.
         """
         unknown = self._unknown(checks)
         if self._is_quick(sender, unknown):
@@ -248,7 +247,7 @@ class SignatureGate:
             self._wait(sender, unknown, lambda _good: then())
 
     def push_envelope(self, check: Check, then: Callable[[bool], None]) -> None:
-        """Call `then`, now or later, with whether a client's signature holds."""
+        """Call `then`, now or later, with whether a client's signature is valid."""
         unknown = self._unknown([check])
         if self._is_quick(CLIENTS, unknown):
             then(all(self._verifier.verify(*check) for check in unknown))
@@ -277,7 +276,7 @@ class SignatureGate:
                 self._checking.clear()
 
     def _take(self) -> list[_Waiting]:
-        """One thing of each sender in turn, until there is enough work for the threads."""
+        """Take one message from each sender in turn, until the threads have enough work."""
         batch: list[_Waiting] = []
         count = 0
         while self._queues and (not batch or count < CHECKS_AT_ONCE_MAX):

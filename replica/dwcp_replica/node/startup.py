@@ -49,7 +49,7 @@ class ClosedLog:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What a start found: the core as its log left it, and the log to go on with."""
+    """The result of startup: the restored core, and the log to append to."""
 
     core: Replica
     verifier: Ed25519Verifier

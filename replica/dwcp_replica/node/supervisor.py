@@ -44,7 +44,7 @@ class TaskSupervisor:
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
 
     def guard(self, part: str, act: Callable[P, None]) -> Callable[P, None]:
-        """The same function, for a vital part to call: an error in it does not reach the caller."""
+        """Wrap a function so that its errors do not reach the vital part that calls it."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
             try:

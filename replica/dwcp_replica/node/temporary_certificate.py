@@ -13,7 +13,8 @@ from dwcp_replica.durable.tls import make_certificate_pem, make_key_pem
 def throwaway_context(name: str) -> ssl.SSLContext:
     """For the client port of a member whose directory is refused: probes must reach it.
 
-    The library reads files only, and the container's are read-only: the key lies in memory.
+    The ssl module reads only files, and the container's file system is read-only, so the key is
+    kept in an in-memory file.
     """
     key = make_key_pem()
     place = os.memfd_create("certificate")

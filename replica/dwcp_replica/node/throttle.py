@@ -57,7 +57,7 @@ class Throttle:
         return now_s - self._forged_s.get(member, -FORGER_S) < FORGER_S
 
     def refused(self, member: int | None, reason: str, now_s: float) -> None:
-        """A message of this member was refused: as large, about, as its latest one."""
+        """Charge a member for a refused message, assuming the size of its latest one."""
         if member is None or member not in self._cost_s:
             return  # it came from no connection
         if reason in FALSE:
