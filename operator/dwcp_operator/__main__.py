@@ -16,7 +16,7 @@ from dwcp_operator.kube.operator import Options, run
 from dwcp_operator.kube.platform import Settings
 
 EXIT_REFUSED = 78
-"""The arguments can not be used (sysexits EX_CONFIG)."""
+"""The arguments cannot be used (sysexits EX_CONFIG)."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})

@@ -52,7 +52,7 @@ class StoredGenesis:
 
 @dataclass(frozen=True, slots=True)
 class BackupSource:
-    """The backup that the cluster starts from: who serves it, what it proves, what is wrong."""
+    """The backup that the cluster starts from: its server's state, its origin, and any problem."""
 
     state: Source = Source.ABSENT
     origin: Origin | None = None
@@ -60,7 +60,7 @@ class BackupSource:
 
 
 class Platform(Protocol):
-    """One cluster, where it runs."""
+    """One cluster on its platform."""
 
     @property
     def cluster(self) -> DWCPCluster:
@@ -96,18 +96,18 @@ class Platform(Protocol):
         """Report why nothing can be done for this resource."""
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
-        """What the platform itself keeps in order around the members, by name."""
+        """Actions that reconcile the platform's supporting objects, by name."""
 
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
-        """Say who the members are by the newest epoch record, None before it, and who joins."""
+        """Set the members of the newest epoch record (None if there is none), and those joining."""
 
     def member(self, name: str) -> MemberObserved:
         """The member's volume and process."""
 
     def strangers(self) -> tuple[str, ...]:
-        """Replicas that run and are neither members nor to join."""
+        """Replicas that run and are neither members nor joining."""
 
     def url(self, name: str) -> str | None:
         """Where the member's client API can be reached now."""
@@ -157,7 +157,7 @@ class Platform(Protocol):
         """Remove the keys and files of a client that was revoked."""
 
     def authority(self) -> bytes | None:
-        """PEM certificates of who signs the members' certificates; None if records pin them."""
+        """The authority (PEM) of the members' certificates; None if the records pin them."""
 
     def genesis(self) -> StoredGenesis | None:
         """The genesis that is stored."""

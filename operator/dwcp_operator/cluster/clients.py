@@ -1,4 +1,4 @@
-"""Keeps a cluster's clients as its resource says: keys, rights, files, and the epoch they are in.
+"""Reconciles a cluster's clients: their keys, rights and files, and the epoch that lists them.
 
 All members must change their clients and parameters at the same log entry, so each change is an
 order signed with the admin key, and begins a new epoch. A revoked key is never used again: a client
@@ -36,13 +36,13 @@ def named(record: EpochRecord) -> dict[str, bytes]:
 
 
 def is_revoked(chain: RecordChain, key: bytes) -> bool:
-    """True for a key that was a client's in an earlier epoch and is none's now."""
+    """True for a key that belonged to a client in an earlier epoch, but no longer does."""
     known = any(record.has_client(key) for record in chain.records)
     return known and not chain.current.has_client(key)
 
 
 def clientele(record: EpochRecord, wanted: Mapping[str, bytes]) -> Clientele:
-    """Those who are clients now or are to be; `wanted` are public keys by name."""
+    """The current and future clients. `wanted` are public keys by name."""
     now = named(record)
     keys = {**now, **wanted}
     return Clientele(keys, frozenset(name for name, key in now.items() if keys[name] == key))
@@ -70,13 +70,13 @@ class Clients:
         self._removed: set[str] = set()
 
     async def round(self, *, votes: bool) -> bool:
-        """Do what is due; `votes`: a quorum of members does. Whether client files changed.
+        """Reconcile the clients; True if their files changed. `votes` means that a quorum votes.
 
         Raises ActionError.
         """
         known = self._genesis.membership()
         if not self._genesis.published or known is None or not known.is_current:
-            return False  # members are yet to show who the clients are
+            return False  # the members have not reported the clients yet
         await self.create_keys()
         changed = await self._genesis.publish()
         await self._set_rights(votes=votes)
@@ -94,7 +94,7 @@ class Clients:
                 await self._platform.replace_client_key(name)
 
     async def order(self, *, settled: bool) -> None:
-        """Order an epoch for what differs from the resource; `settled`: rights are set first.
+        """Order an epoch that matches the resource. `settled` means that rights are already set.
 
         Raises ActionError, such as when no member takes the order.
         """
@@ -138,14 +138,14 @@ class Clients:
             await self._platform.tell(EventReason.ACCESS_CHANGED, note)
 
     def _are_rights_set(self) -> bool:
-        """Whether new clients have their rights already, if the resource says any."""
+        """Whether new clients already have the rights that the resource gives them."""
         spec = self._platform.cluster.spec
         return spec.access is None or self._granter.has_brought(
             wanted_rights(spec.clients, spec.access)
         )
 
     def pending(self) -> tuple[str, ...]:
-        """What the resource says about clients and does not hold yet, one phrase each."""
+        """The client settings that are not applied yet, one phrase each."""
         spec, chain = self._platform.cluster.spec, self._genesis.chain
         if chain is None or not self._genesis.published:
             return ()
@@ -158,7 +158,8 @@ class Clients:
         return tuple(phrases)
 
     def status(self) -> tuple[AccessStatus, ...]:
-        """What clients may do, as the log last said; what the status says until it was asked."""
+        """The clients' rights as last read from the log, or from the status before the first
+        read."""
         before = self._platform.status
         if self._platform.cluster.spec.access is None:
             return ()
@@ -169,11 +170,11 @@ class Clients:
     # --- connections -----------------------------------------------------------------------------
 
     def connect_administrator(self) -> Client:
-        """The cluster as a client sees it that may administer. Raises BadCluster."""
+        """A client with administrator rights. Raises BadCluster."""
         return self.connect(administrator(self._platform.cluster.spec))
 
     def connect(self, name: str) -> Client:
-        """The cluster as one of its clients sees it; the caller starts and closes it.
+        """Create a client of the cluster. The caller starts and closes it.
 
         Raises BadCluster.
         """

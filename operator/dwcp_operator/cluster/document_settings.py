@@ -21,7 +21,7 @@ TIMEOUT_MS: Final = 5_000
 
 
 class AgreedSettings:
-    """What holds for documents of one cluster. `want` never waits; `close` it at the end."""
+    """Reconciles one cluster's document settings. `want` never waits. Call `close` at the end."""
 
     def __init__(self, connect: Callable[[], Client], tell: Callable[[str], None]) -> None:
         """`connect` makes a client with an administrator's rights; raises BadCluster, OSError."""
@@ -33,7 +33,7 @@ class AgreedSettings:
         self.problem = ""
 
     def want(self, settings: DocumentSettings | None) -> None:
-        """These are to hold; None: the resource says nothing of them."""
+        """Set the desired settings; None if the resource has none."""
         if settings is None or (self._task is not None and not self._task.done()):
             return
         if self._held != settings or time.monotonic() >= self._next_s:
@@ -42,7 +42,7 @@ class AgreedSettings:
             self._task = asyncio.create_task(self._apply(settings))
 
     async def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel any running work."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))

@@ -21,7 +21,7 @@ from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventReason
 
 FAILURES: Final = (ActionError, KeyFileError, OSError)
-"""What may keep one step from being done; the next round tries again."""
+"""Errors that fail only one step. The next round retries it."""
 
 
 class Executor:
@@ -41,7 +41,7 @@ class Executor:
         """Whether the last round changed client files that the next one must read."""
 
     async def round(self, seen: Situation, out: Rollout) -> None:
-        """Keep what surrounds the members in order, do each step, then see to the clients.
+        """Reconcile the supporting objects, run each step, then reconcile the clients.
 
         The platform was read in this round. Raises LeaseLostError.
         """
@@ -166,7 +166,7 @@ class Executor:
         | steps.ChangeKey,
         seen: Situation,
     ) -> None:
-        """Steps towards other members (docs/how-to/members.md)."""
+        """Steps that change the members (docs/how-to/members.md)."""
         changes, tell = self._changes, self._platform.tell
         match step:
             case steps.InviteMember(member):

@@ -49,12 +49,12 @@ class Genesis:
         self.chain: RecordChain | None = None
         """The epoch records that were verified so far."""
         self.origin: Origin | None = None
-        """What the backup proves that the cluster starts from."""
+        """The verified origin from the backup that the cluster starts from."""
         self.published = False
         """True when clients can read the complete genesis."""
 
     def refresh(self) -> None:
-        """Take in what is stored now. Raises StoreError when it does not belong here."""
+        """Load the stored genesis. Raises StoreError if it belongs to another cluster."""
         stored = self._platform.genesis()
         if stored is None:
             self.signed, self.chain, self.published = None, None, False
@@ -71,7 +71,9 @@ class Genesis:
         if self.signed is None or self.chain is None:
             return None
         members = self.chain.current.members
-        if self.chain.current.epoch > 0:  # nobody signs any more: who joined was invited
+        if (
+            self.chain.current.epoch > 0
+        ):  # no more signatures are needed: later members were invited
             signed = frozenset(m.name for m in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
@@ -84,7 +86,7 @@ class Genesis:
         )
 
     def membership(self) -> Membership | None:
-        """Who the members are: by the records that were verified, or by what the status remembers.
+        """The members according to the verified records, or else to the last status.
 
         None before there is a genesis.
         """
@@ -116,7 +118,7 @@ class Genesis:
         self.signed = msgspec.structs.replace(self.signed, member_sigs=joined)
 
     async def create(self, identities: Mapping[str, Identity]) -> None:
-        """Make the record from verified identities and store it, before any member is told.
+        """Create the record from verified identities, and store it before any member gets it.
 
         Raises ActionError when one was stored before.
         """
@@ -159,7 +161,7 @@ class Genesis:
     async def adopt(self, found: SignedGenesis, chain: RecordChain) -> None:
         """Store a genesis that a member holds, and the epochs since, all checked by the caller.
 
-        Raises ActionError, and StoreError when it is of another cluster or admin.
+        Raises ActionError, and StoreError when it belongs to another cluster or admin.
         """
         problem = self._foreign(found.record)
         if problem is None and found.record.admin != self._platform.admin_key().public_key:
@@ -174,7 +176,7 @@ class Genesis:
         self.signed, self.chain = signed, chain
 
     async def publish(self) -> bool:
-        """Give every client that the present epoch names its key, the genesis and the epochs.
+        """Give every client that the current epoch names its key, the genesis and the epochs.
 
         Returns whether anything changed. Raises ActionError.
         """
@@ -214,7 +216,7 @@ class Genesis:
 
 
 def _chain(signed: SignedGenesis, epochs: bytes | None) -> RecordChain:
-    """The epochs as far as they are stored with the genesis; members show the others."""
+    """The epochs stored with the genesis. Later ones come from the members."""
     chain = RecordChain(signed.record, Ed25519Verifier())
     with suppress(msgspec.DecodeError):
         chain.extend(read_records(epochs) if epochs is not None else ())
@@ -222,7 +224,7 @@ def _chain(signed: SignedGenesis, epochs: bytes | None) -> RecordChain:
 
 
 def _old_keys(chain: RecordChain, known: MembershipStatus | None) -> tuple[str, ...]:
-    """Members whose key is to change: it is in the record before the epoch that was named."""
+    """Members that still use the key they had before the given epoch."""
     if known is None or known.keys is None:
         return ()
     before = chain.record(known.keys.epoch - 1)

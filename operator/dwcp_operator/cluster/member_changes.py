@@ -21,7 +21,7 @@ from dwcp_operator.platform import Platform
 
 
 class MemberChanges:
-    """Gives one cluster's replicas what a change of members needs."""
+    """Sends the requests for a change of members to one cluster's replicas."""
 
     def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
         self._platform = platform
@@ -29,7 +29,7 @@ class MemberChanges:
         self._observer = observer
 
     async def invite(self, member: str) -> None:
-        """Show a new replica the cluster. Raises ActionError."""
+        """Invite a new replica to the cluster. Raises ActionError."""
         signed, token = self._genesis.signed, self._platform.token(member)
         assert signed is not None, "there is a cluster to join"
         probe = self._observer.probe(member)
@@ -51,7 +51,7 @@ class MemberChanges:
         await self._post(path, [present.get(name) or self._new(name) for name in names])
 
     async def change_key(self, name: str) -> None:
-        """Have a member make its next key, and order an epoch in which it counts.
+        """Have a member create its next key, and order an epoch that uses it.
 
         Raises ActionError.
         """

@@ -1,4 +1,4 @@
-"""Looks at one cluster: volumes, processes, and what members can prove about themselves."""
+"""Observes one cluster: its volumes, its processes, and the members' signed statuses."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _decode_not_ready: Callable[[bytes], _NotReady] = json_decoder_of(_NotReady)
 
 
 class Observer:
-    """Looks; changes nothing but its memory of identities and problems, and adds signatures."""
+    """Observes a cluster. It only caches identities and problems, and collects signatures."""
 
     def __init__(self, platform: Platform, genesis: Genesis, http: aiohttp.ClientSession) -> None:
         self._platform = platform
@@ -54,7 +54,7 @@ class Observer:
         """The verified identities of members that waited when they were last seen."""
         self._silent: dict[str, float] = {}
         self.problems: dict[str, str] = {}
-        """What is wrong with members that answered and could not be believed."""
+        """Problems with members whose answers failed verification."""
 
     def probe(self, member: str) -> Probe | None:
         """The client API of a member, where it can be reached now; None while it has no address."""
@@ -62,7 +62,7 @@ class Observer:
         return None if url is None else Probe(self._http, member, url)
 
     def probes(self) -> dict[str, Probe | None]:
-        """Those of all members, by name."""
+        """The probes of all members, by name."""
         return {name: self.probe(name) for name in self._members}
 
     @property
@@ -71,8 +71,8 @@ class Observer:
         return self._platform.cluster.member_names if known is None else known.members
 
     async def observe(self) -> Observed:
-        """Look at everything; the genesis comes last, since members may add signatures."""
-        self.problems.clear()  # what is still wrong is found again, and who has left is not asked
+        """Observe everything; the genesis comes last, since members may add signatures."""
+        self.problems.clear()  # lasting problems are found again; former members are skipped
         status = self._platform.status
         known = status.membership if status is not None else None
         await self._follow(known.epoch if known is not None else 0)
@@ -102,7 +102,7 @@ class Observer:
     # --- epochs ----------------------------------------------------------------------------------
 
     async def _follow(self, epoch: int) -> bool:
-        """Verify epoch records up to one that is spoken of, as far as anybody shows them.
+        """Fetch and verify epoch records up to a reported epoch, as far as they are available.
 
         True when there were new ones.
         """
@@ -151,7 +151,7 @@ class Observer:
     # --- replicas that are to join ---------------------------------------------------------------
 
     async def _learner(self, name: str) -> MemberObserved:
-        """One that is to become a member: who it is, and how far it has learnt."""
+        """Observe a joining replica: its identity, and how far it has caught up."""
         found = self._platform.member(name)
         probe = self.probe(name) if found.running else None
         signed = self._genesis.signed
@@ -200,7 +200,7 @@ class Observer:
     async def _why_not(self, name: str) -> str | None:
         """What a member says about itself, as a clause; None when it does not answer at all."""
         try:
-            # unverified TLS: this is shown, and nothing is decided on it
+            # TLS is not verified: this is only displayed, and never used for decisions
             async with self._http.get(
                 f"{self._platform.url(name)}/readyz", timeout=TIMEOUT, ssl=False
             ) as response:
@@ -228,7 +228,7 @@ class Observer:
         found = await self.genesis_of(name)
         seen = None if found is None else GenesisSeen(found.record.hash(), is_complete(found))
         if seen is not None and signed is None:
-            # Our copy is lost, and perhaps the token too: the signatures speak for this genesis.
+            # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
             return None, seen, None
         self.identities[name] = shown = await probe.identity(self._platform.token(name), known_key)
         return shown.identity, seen, None
@@ -236,8 +236,8 @@ class Observer:
     async def genesis_of(self, name: str) -> SignedGenesis | None:
         """The genesis that a member shows or, while none is stored, that its volume holds.
 
-        A member shows only a complete one: one that lacks signatures must be found before another
-        could be made. Raises ProbeError.
+        A member serves only a complete genesis. An incomplete one must be found too, or a second
+        genesis might be created. Raises ProbeError.
         """
         probe = self.probe(name)
         found = None if probe is None else await probe.genesis()
@@ -257,7 +257,7 @@ class Observer:
 
 
 def _backs_off(found: MemberObserved) -> bool:
-    """True for a replica that has stopped and is not to be started again yet."""
+    """True for a stopped replica that must not be restarted yet."""
     if found.running or found.attempts == 0:
         return False
     delay_ms = restart(found.attempts, found.last_exit).delay_ms

@@ -1,4 +1,4 @@
-"""Talks to one replica over HTTP and believes only what it can verify.
+"""Talks to one replica over HTTP, and verifies its answers.
 
 A running member's status is signed together with our fresh nonce by the key in the genesis; a
 waiting member's identity carries a proof of its key and a MAC with the one-time token that it
@@ -34,7 +34,7 @@ from dwcp_operator.platform import ActionError
 BODY_BYTES_MAX: Final = 1024 * 1024
 NONCE_BYTES: Final = 32
 WORDS_MAX: Final = 300
-"""Characters of a member's own words that are passed on."""
+"""The maximum length of an error message that is quoted from a member."""
 TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 
 
@@ -46,11 +46,11 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class ProbeError(ActionError):
-    """The member did not answer, or not with something that holds; says what."""
+    """The member did not answer, or its answer was invalid."""
 
 
 class DeliveryRefusedError(ActionError):
-    """The member refused the genesis; carries the member's own sentence."""
+    """The member refused the genesis. Contains the member's error message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Probe:
             raise ProbeError(f"the epochs of {self.name} are malformed: {error}") from None
 
     async def standing(self, genesis: EpochRecord, key: bytes) -> StatusView:
-        """The whole status of whoever holds this key. Raises ProbeError."""
+        """The full status, verified against this key. Raises ProbeError."""
         nonce = secrets.token_bytes(NONCE_BYTES)
         answer = await self._request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
         signature = answer.headers.get("DWCP-Signature", "")
@@ -118,7 +118,7 @@ class Probe:
             raise ProbeError(f"the status of {self.name} is malformed: {error}") from None
 
     async def post(self, method: str, path: str, body: bytes, mac: bytes = b"") -> str | None:
-        """Bring it something; None when it was taken, else its own words. Raises ProbeError."""
+        """Send a request. Returns None if accepted, else the error message. Raises ProbeError."""
         headers = {"DWCP-Token-MAC": mac.hex(), "Content-Type": "application/msgpack"}
         answer = await self._request(method, path, data=body, headers=headers)
         if answer.status < 300:
@@ -126,7 +126,7 @@ class Probe:
         return answer.body.decode("utf-8", "replace")[:500]
 
     async def ask(self, path: str, body: bytes) -> bytes:
-        """What it answers to something brought to it. Raises ProbeError with its own words."""
+        """Send a request and return the answer. Raises ProbeError with the member's message."""
         headers = {"Content-Type": "application/msgpack"}
         answer = await self._request("POST", path, data=body, headers=headers)
         if answer.status != 200:
@@ -134,7 +134,7 @@ class Probe:
         return answer.body
 
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
-        """Who waits there, its proof checked, and tied by the token's MAC or by a known key.
+        """The identity of a waiting replica, authenticated by the token's MAC or a known key.
 
         Raises ProbeError.
         """
@@ -168,7 +168,7 @@ class Probe:
     async def deliver(self, signed: SignedGenesis, token: bytes | None) -> SignedGenesis:
         """Offer it the genesis; returns it with the member's signature added.
 
-        Raises ProbeError, or DeliveryRefusedError with the member's sentence.
+        Raises ProbeError, or DeliveryRefusedError with the member's message.
         """
         mac = hmac.digest(token or b"", b"genesis" + signed.record.hash(), hashlib.sha256)
         answer = await self._request(
@@ -196,8 +196,8 @@ class Probe:
         headers: dict[str, str] | None = None,
     ) -> Answer:
         try:
-            # unverified TLS: what a member says is believed by its signature, proof or MAC, and
-            # the certificate of one that waits is not known yet
+            # TLS is not verified: a signature, proof or MAC authenticates each answer, and the
+            # certificate of a waiting member is not known yet
             async with self._http.request(
                 method, self._url + path, data=data, headers=headers, timeout=TIMEOUT, ssl=False
             ) as response:
@@ -228,9 +228,9 @@ async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes
 
 
 async def next_key(probe: Probe, genesis: EpochRecord, record: EpochRecord, admin: Signer) -> bytes:
-    """The identity key that a member of `record` makes to follow its present one, proven by both.
+    """A member's next identity key, signed with both that key and its key in `record`.
 
-    Asked again, it shows the same one until it is used. Raises ProbeError.
+    The member returns the same key until it is used. Raises ProbeError.
     """
     scope = scope_of(genesis, record)
     request = request_key(record, scope, probe.name, admin)

@@ -45,22 +45,22 @@ from dwcp_operator.status.upgrade import upgrade_status
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 60.0
-"""When nothing is to be done: events tell of most changes, this finds the others."""
+"""The resync interval of an idle cluster. It catches changes that cause no event."""
 IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
 PROGRESS_S: Final = 10.0
-"""Members' progress alone is written this often: it changes all the time."""
+"""How often the status is written if only the members' progress has changed."""
 LAST_SEEN_S: Final = 60.0
-"""And that they still answer, when nothing else is new, this often."""
+"""How often the status is written just to show that members still answer."""
 PATIENT: Final = frozenset({WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH})
 TROUBLE_ROUNDS_SHOWN: Final = 5
-"""What goes wrong in this many rounds in a row is no passing conflict: it is shown."""
+"""An error that lasts this many rounds is not transient, and appears in the status."""
 
 _log = logging.getLogger(__name__)
 
 
 class Reconciler:
-    """Brings one cluster to what its resource says; `round` is to be called again and again."""
+    """Reconciles one cluster with its resource. Call `round` repeatedly."""
 
     def __init__(
         self,
@@ -194,7 +194,7 @@ class Reconciler:
         return self._status(await self._look(out), out)
 
     def _delay_s(self, steps: tuple[Step, ...]) -> float:
-        """Soon while there is something to do or to wait for; slower the longer it fails."""
+        """The delay until the next round: short while work remains, longer after each failure."""
         if self._failed_rounds:
             return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), RESYNC_S))
         if self._in_doubt:
@@ -204,7 +204,7 @@ class Reconciler:
     # --- status ----------------------------------------------------------------------------------
 
     async def _write(self, seen: Situation, out: Rollout, trouble: str) -> None:
-        """Write the status when it says something new; report what has changed."""
+        """Write the status if it has changed, and report the changes as events."""
         before, after = self._platform.status, self._status(seen, out)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
@@ -233,7 +233,7 @@ class Reconciler:
         before, now = self._platform.status, utc_now()
         generation = self._platform.cluster.metadata.generation
         if seen.desired.paused:
-            # What is asked for now is not acted on: whoever compares generations must see that.
+            # The current spec is not being applied, and observedGeneration must show that.
             generation = before.observed_generation if before is not None else 0
         status = cluster_status(
             seen,
@@ -249,7 +249,7 @@ class Reconciler:
         return self._platform.complete(status)
 
     def _membership(self, before: ClusterStatus | None, seen: Situation) -> MembershipStatus | None:
-        """What the status is to say and to remember of the members."""
+        """The membership section of the status."""
         known, chain = seen.observed.membership, self._genesis.chain
         remembered = before.membership if before is not None else None
         if known is None or chain is None or not known.is_current:
@@ -265,7 +265,7 @@ class Reconciler:
         )
 
     def _lasting_trouble(self) -> str:
-        """What has gone wrong for some rounds now: failing steps, members not to be believed."""
+        """Problems that have lasted several rounds: failed steps, and unverifiable members."""
         texts = [*self._executor.failures.values(), *self._observer.problems.values()]
         texts += [self._agreed.problem] if self._agreed.problem else []
         self._troubles = {text: self._troubles.get(text, 0) + 1 for text in texts}
@@ -276,7 +276,7 @@ class Reconciler:
 def rotation(
     asked: str | None, before: MembershipStatus | None, epoch: int
 ) -> KeyRotationStatus | None:
-    """Which keys are to be changed; the first ones are new, whatever the annotation says then."""
+    """The keys to rotate. A new cluster's keys count as fresh, whatever the annotation says."""
     if asked is None:
         return None
     if before is None:
@@ -293,7 +293,7 @@ def _is_patient(step: Step) -> bool:
 
 
 def _gist(status: ClusterStatus) -> ClusterStatus:
-    """What a status says besides members' progress."""
+    """A status without the members' progress."""
     quiet = {
         "applied_index": None,
         "lag": None,
@@ -312,7 +312,7 @@ def _progress(status: ClusterStatus) -> tuple[object, ...]:
 def _with_trouble(
     before: ClusterStatus | None, after: ClusterStatus, trouble: str
 ) -> ClusterStatus:
-    """Degraded says what goes wrong, besides what it says already."""
+    """Add these problems to the condition Degraded."""
     old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
     since = old.last_transition_time if old and old.status == "True" else utc_now()
     shown = tuple(

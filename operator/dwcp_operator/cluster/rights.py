@@ -32,7 +32,7 @@ class AccessError(ActionError):
 
 
 def rights_of(entry: ClientAccess | None) -> Access | None:
-    """What an entry of spec.access lets its client do; None, everything, without an entry."""
+    """The rights that an entry of spec.access grants. Without an entry, None: all rights."""
     if entry is None:
         return None
     prefixes = sorted({*entry.read, *entry.write})
@@ -51,13 +51,13 @@ def rights_of(entry: ClientAccess | None) -> Access | None:
 def wanted_rights(
     clients: Sequence[str], access: Sequence[ClientAccess]
 ) -> dict[str, Access | None]:
-    """What each client of the resource is to be allowed."""
+    """The desired rights of each client."""
     entries = {entry.client: entry for entry in access}
     return {name: rights_of(entries.get(name)) for name in clients}
 
 
 def administrator(spec: ClusterSpec) -> str:
-    """A client that may administer by the resource: there always is one."""
+    """A client that the resource makes an administrator. There always is one."""
     wanted = wanted_rights(spec.clients, spec.access or ())
     return next(name for name in spec.clients if may_administer(wanted[name]))
 
@@ -82,7 +82,7 @@ def _keys(grant: Grant) -> str:
 
 
 def kept(before: Sequence[AccessStatus], seen: Sequence[AccessStatus]) -> tuple[AccessStatus, ...]:
-    """What was seen now, with the earlier entry of the log where rights are still the same."""
+    """The observed rights. Unchanged rights keep their earlier log index."""
     old = {one.client: one for one in before}
     return tuple(
         old[one.client] if one.client in old and old[one.client].rights == one.rights else one
@@ -92,9 +92,9 @@ def kept(before: Sequence[AccessStatus], seen: Sequence[AccessStatus]) -> tuple[
 
 @dataclass(frozen=True, slots=True)
 class Clientele:
-    """Who may ask and who is asked about: public keys by name, and who is a client now.
+    """The clients' public keys by name, and which of them are in the current epoch.
 
-    Those that are to come are among the keys already, those that are to leave are so still.
+    The keys include clients that are being added or removed.
     """
 
     keys: Mapping[str, bytes]
@@ -102,17 +102,17 @@ class Clientele:
 
 
 class Granter:
-    """Of one cluster: what was last seen to be so; `now_s` is a monotonic clock."""
+    """The last observed rights of one cluster. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._seen: tuple[dict[str, Access | None], Clientele, float] | None = None
         self._retry_at_s = 0.0
         self.status: tuple[AccessStatus, ...] | None = None
-        """What clients may do; None until the log was asked, or an earlier one was told."""
+        """The clients' rights; None until they are known."""
 
     def is_due(self, wanted: Rights, clientele: Clientele) -> bool:
-        """Whether the log is to be asked."""
+        """Whether it is time to read the rights from the log."""
         if self._now_s() < self._retry_at_s:
             return False
         if self._seen is None:
@@ -121,11 +121,11 @@ class Granter:
         return (rights, asked) != (wanted, clientele) or self._now_s() - at_s >= LOOK_AGAIN_S
 
     def has_brought(self, wanted: Rights) -> bool:
-        """Whether rights are so, as far as clients could bring them: others may come now."""
+        """Whether rights are applied as far as possible, so that new clients may join."""
         return self._seen is not None and self._seen[0] == wanted
 
     def is_outdated(self, wanted: Rights) -> bool:
-        """Whether the log was asked when other rights were wanted."""
+        """Whether the desired rights have changed since the last read."""
         return self._seen is not None and self._seen[0] != wanted
 
     async def bring(
@@ -134,7 +134,7 @@ class Granter:
         clientele: Clientele,
         open_client: Callable[[str], Client],
     ) -> tuple[SetRights, ...]:
-        """Ask the log, and change what differs; what was changed.
+        """Read the rights from the log, apply the differences, and return the changes.
 
         `open_client` makes a present client by name. Raises AccessError; what was done until then
         stays.
@@ -149,12 +149,12 @@ class Granter:
     async def _bring(
         self, wanted: dict[str, Access | None], clientele: Clientele, opened: _Opened
     ) -> tuple[SetRights, ...]:
-        if not clientele.present:  # all are to come: who has no entry yet does it then
+        if not clientele.present:  # all are new: one without an entry does it later
             self._seen = (wanted, clientele, self._now_s())
             return ()
         keys = clientele.keys
         names = sorted(keys)
-        # Who is to leave may have lost its key already.
+        # A client that is being removed may have lost its key already.
         reader = await opened.get(min(clientele.present & wanted.keys() or clientele.present))
         asked = [AccessGetRequest(keys[name]) for name in names]
         answer = await reader.execute(*asked, timeout_ms=TIMEOUT_MS)

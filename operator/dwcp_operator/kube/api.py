@@ -104,8 +104,8 @@ class KubeApi:
     """One connection pool to the API server; use it in `async with`. Methods raise ApiError."""
 
     def __init__(self, configuration: Configuration) -> None:
-        # Else aiohttp asks the environment for a proxy and the home directory for a password at
-        # each request, in a thread: a fifth of what a request costs.
+        # Otherwise aiohttp looks up a proxy in the environment and a password in the home directory
+        # for each request, in a thread. That is a fifth of a request's cost.
         configuration.client_session_kwargs = {"trust_env": False}
         configuration.proxy = configuration.proxy or proxy_for(configuration.host)
         self._client = ApiClient(configuration)
@@ -163,7 +163,7 @@ class KubeApi:
         return any(r["kind"] == kind.kind for r in found["resources"])
 
     async def schemas(self, api_version: str) -> Mapping[str, Any]:
-        """What the API server shows of the kinds of a group, by name. Raises ApiError."""
+        """The API server's schemas for the kinds of a group, by name. Raises ApiError."""
         found = await self._request("get", f"/openapi/v3/apis/{api_version}")
         schemas: Mapping[str, Any] = found.get("components", {}).get("schemas", {})
         return schemas
@@ -171,9 +171,9 @@ class KubeApi:
     # --- writing ---------------------------------------------------------------------------
 
     async def create(self, body: Object, *, dry_run: bool = False) -> Object:
-        """Make an object; a conflict when one of its name exists.
+        """Create an object. Fails with a conflict if the name exists.
 
-        With `dry_run` the server only says whether it would: nothing is made.
+        With `dry_run`, the server only validates the object.
         """
         path = kind_of(body).path(body["metadata"]["namespace"])
         asked = {"dry_run": "All"} if dry_run else {}
@@ -210,7 +210,7 @@ class KubeApi:
         return await self._request("put", path, body=body, field_manager=MANAGER)
 
     async def delete(self, found: Mapping[str, Any]) -> None:
-        """Remove exactly the object that was read; gone already is as good."""
+        """Delete exactly the object that was read. It is not an error if it is already gone."""
         metadata = found["metadata"]
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
         try:
@@ -265,8 +265,8 @@ class KubeApi:
         content_type: str = "application/json",
         **query: str | None,
     ) -> bytes:
-        """One request. Not by DynamicClient, which formats a stack trace for each object that is
-        absent: a seventh of what an operator with many new clusters did."""
+        """Send one request. We avoid DynamicClient, which formats a stack trace for each missing
+        object. That took a seventh of the operator's time with many new clusters."""
         headers = {"Accept": "application/json", "Content-Type": content_type}
         asked = [(_QUERY[name], value) for name, value in query.items() if value is not None]
         request = await self._client.param_serialize(

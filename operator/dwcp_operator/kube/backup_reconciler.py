@@ -41,7 +41,7 @@ PERMIT_MS: Final = 900_000
 
 
 class BackupReconciler:
-    """Brings one DWCPBackup on; `round` is to be called again and again (dispatch.Loop)."""
+    """Reconciles one DWCPBackup. Call `round` repeatedly (dispatcher.Loop)."""
 
     def __init__(self, writer: Writer, settings: Settings, namespace: str, name: str) -> None:
         self._writer = writer
@@ -117,7 +117,7 @@ class BackupReconciler:
         return LOOK_S
 
     async def _start(self, raw: Object, wanted: DWCPBackup) -> str | None:
-        """Make an attempt's permit and Pod; why it cannot be made, or None."""
+        """Create an attempt's permit and Pod. Returns the reason if that is not possible."""
         found = await self._writer.api.get(CLUSTER, self._namespace, wanted.spec.cluster)
         if found is None:
             return f"there is no DWCPCluster {wanted.spec.cluster} in this namespace"
@@ -144,7 +144,7 @@ class BackupReconciler:
     async def _say(
         self, raw: Object, status: BackupStatus, state: str, reason: str, message: str
     ) -> None:
-        """Write the status, when it says something new."""
+        """Write the status if it has changed."""
         old = status.conditions[0] if status.conditions else None
         since = old.last_transition_time if old and old.status == state else utc_now()
         condition = BackupCondition.model_validate(
@@ -194,7 +194,7 @@ def _since_ms(status: BackupStatus) -> int | None:
 
 
 def _stuck(pod: Object) -> str | None:
-    """Why a Pod that has not begun for long will not; None while it may."""
+    """Why a Pod is stuck; None if it may still start."""
     made = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
     if (datetime.now(UTC) - made).total_seconds() < build.DEADLINE_S or has_ended(pod):
         return None
@@ -204,7 +204,7 @@ def _stuck(pod: Object) -> str | None:
 
 
 def _said(pod: Object) -> dict[str, Any]:
-    """What the Pod's container said when it ended."""
+    """The termination message of the Pod's container."""
     statuses: list[Any] = pod.get("status", {}).get("containerStatuses") or []
     ended = statuses[0].get("state", {}).get("terminated", {}) if statuses else {}
     try:

@@ -23,7 +23,7 @@ AUTHORITY_RENEWED: Final = timedelta(days=365)
 VALID: Final = timedelta(days=90)
 RENEWED: Final = timedelta(days=30)
 LEEWAY: Final = timedelta(hours=1)
-"""Clocks differ: what is made now is good since then."""
+"""New certificates are backdated by this much, to allow for clock skew."""
 AUTHORITY_KEY: Final = "ca.key"
 
 
@@ -41,7 +41,7 @@ class Authority:
 
     @classmethod
     def load(cls, data: Mapping[str, bytes]) -> Authority:
-        """What a Secret holds. Raises ValueError when it is not one."""
+        """Read an authority from a Secret's data. Raises ValueError if it is invalid."""
         key = serialization.load_pem_private_key(data.get(AUTHORITY_KEY, b""), password=None)
         found = x509.load_pem_x509_certificates(data.get(AUTHORITY, b""))
         if not isinstance(key, ec.EllipticCurvePrivateKey) or (
@@ -56,7 +56,7 @@ class Authority:
         return b"".join(_pem(certificate) for certificate in self.certificates)
 
     def data(self) -> dict[str, bytes]:
-        """What its Secret holds."""
+        """The data for its Secret."""
         return {AUTHORITY: self.pem, AUTHORITY_KEY: _key_pem(self.key)}
 
     def issue(self, name: str, hosts: Sequence[str], now: datetime) -> dict[str, bytes]:
@@ -87,7 +87,7 @@ class Authority:
 
 
 def authority(old: Authority | None, name: str, now: datetime) -> Authority:
-    """The authority to go on with: the old one, or a new one before the old one's end."""
+    """The authority to use: the current one, or a new one if it expires soon."""
     if old is not None and old.certificates[0].not_valid_after_utc - now > AUTHORITY_RENEWED:
         return old
     key = ec.generate_private_key(ec.SECP256R1())
@@ -116,7 +116,7 @@ def renewed(
 
 
 def _is_due(found: Mapping[str, bytes], by: Authority, hosts: Sequence[str], now: datetime) -> bool:
-    """True for what is damaged, near its end, for other names, or vouched for by nobody known."""
+    """True if a certificate is damaged, expiring, for other names, or from an unknown issuer."""
     try:
         certificate = x509.load_pem_x509_certificate(found[CERTIFICATE])
         key = serialization.load_pem_private_key(found[PRIVATE_KEY], password=None)

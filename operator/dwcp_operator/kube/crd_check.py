@@ -23,7 +23,7 @@ def fields(schema: Mapping[str, Any], place: str = "") -> Iterator[str]:
 
 
 async def dropped(api: KubeApi) -> tuple[str, ...]:
-    """Fields that the API server would drop; none where it knows the kind and does not show it.
+    """Fields that the API server would drop; none if it does not publish the kind's schema.
 
     Raises ApiError.
     """

@@ -19,10 +19,10 @@ ERROR_S_MIN: Final = 0.5
 ERROR_S_MAX: Final = 10.0
 LIST_EVERY_S: Final = 30.0
 IDLE_S_MIN: Final = 1.0
-"""Who waits so long until the next round has nothing to do."""
+"""A loop that waits this long for its next round counts as idle."""
 IDLE_ROUNDS_PER_S: Final = 40
-"""Of all that have nothing to do: with 200 clusters each is looked at every 5 s. Events, and what
-has begun, wait for nobody."""
+"""The limit for all idle loops together: with 200 clusters, each is checked every 5 s. Events and
+running changes are not limited."""
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class _Worker:
         self.beat = now
 
     async def pause(self, seconds: float) -> bool:
-        """Wait to be woken, at most so long; True when woken."""
+        """Wait until woken or timed out. True if woken."""
         try:
             async with asyncio.timeout(seconds):
                 await self.woken.wait()
@@ -97,7 +97,7 @@ class Dispatcher:
         return max(0.0, self._clock() - min(beats))
 
     async def list_for_ever(self, api: KubeApi, kind: Kind, namespaces: tuple[str, ...]) -> None:
-        """Look for resources of which no event has come."""
+        """Find resources for which no event has arrived."""
         while True:
             try:
                 for namespace in namespaces or (None,):
@@ -118,7 +118,7 @@ class Dispatcher:
             delay_s, errors = await self._round(name, reconciler, errors)
             worker.beat = self._clock()
             if delay_s is None:
-                # Deleted, or another one of this name: that begins without what was remembered.
+                # Deleted or recreated. A new resource with the same name starts from scratch.
                 reconciler, gone = self._make(*name), gone + 1
                 continue
             gone = 0

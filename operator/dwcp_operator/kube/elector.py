@@ -9,9 +9,9 @@ Two rules keep two operators from acting at once:
 - Every write of the Lease names the resourceVersion that was read: of two that take it at once,
   one is refused.
 
-A holder that can not renew ends its process: it may have lost the lease without knowing, and
-what it has planned may be old. Started again, it waits for the API server and the lease anew.
-(kubernetes.aio.leaderelection goes on after a loss, which is why this one exists.)
+A holder that cannot renew exits: it may have lost the lease without knowing, and its plans may be
+stale. After the restart it waits for the lease again. (We do not use kubernetes.aio.leaderelection,
+because it keeps running after a loss.)
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Elector:
             raise LeaseLostError("the lease was not renewed in time: another operator may act")
 
     async def acquire(self) -> None:
-        """Wait until the lease is ours. An API server that is away is waited for."""
+        """Wait until the lease is ours. Retries while the API server is unreachable."""
         told = ""
         while True:
             try:
@@ -81,7 +81,7 @@ class Elector:
             await asyncio.sleep(RENEW_EVERY_S)
 
     async def hold(self) -> None:
-        """Renew for ever. Raises LeaseLostError."""
+        """Keep renewing the lease. Raises LeaseLostError."""
         while True:
             await asyncio.sleep(RENEW_EVERY_S)
             try:

@@ -47,7 +47,7 @@ def restart_reason(terminated: Object) -> RestartReason:
 
 
 class Events:
-    """Posts Events on clusters. An Event that can not be posted is logged and let go."""
+    """Posts Events on clusters. If posting fails, the Event is logged and dropped."""
 
     def __init__(self, api: KubeApi, instance: str) -> None:
         self._api = api
@@ -61,7 +61,7 @@ class Events:
         *,
         kind: Literal["Normal", "Warning"] = "Normal",
     ) -> None:
-        """Say that something happened to a cluster; `note` is a sentence."""
+        """Post an Event on a cluster, with the message `note`."""
         metadata = {"name": subject.name, "namespace": subject.namespace, "uid": subject.uid}
         await self.post_on({"metadata": metadata}, reason, note, kind=kind)
 
@@ -73,7 +73,7 @@ class Events:
         *,
         kind: Literal["Normal", "Warning"] = "Normal",
     ) -> None:
-        """The same for a resource as it was read, which may be one that is not understood."""
+        """Post an Event on a raw resource, which may be invalid."""
         metadata = raw["metadata"]
         where = f"{metadata['namespace']}/{metadata['name']}"
         _log.info("event", extra={"cluster": where, "reason": str(reason), "note": note})

@@ -25,7 +25,7 @@ NEEDED: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
 class Part(StrEnum):
-    """What gateways are made of, in the order in which it is created."""
+    """The parts of the gateways, in order of creation."""
 
     AUTHORITY = "Authority"
     CERTIFICATES = "Certificates"
@@ -35,7 +35,7 @@ class Part(StrEnum):
 
 
 def places(subject: Subject, part: Part) -> tuple[tuple[Kind, str], ...]:
-    """The objects that a part is."""
+    """The objects of a part."""
     name = subject.gateway_name
     match part:
         case Part.AUTHORITY:
@@ -90,7 +90,7 @@ class Gateways:
         self._by: Authority | None = None
 
     def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[None]]:
-        """What is due; each may raise ActionError.
+        """The pending actions. Each may raise ActionError.
 
         Parts are removed in reverse order. Before the genesis is published none is created: a
         gateway could only wait.
@@ -150,10 +150,10 @@ class Gateways:
         if new is not old:
             name = subject.gateway_secret("ca")
             await self._writer.ensure(snapshot, secrets.authority(subject, name, new.data()))
-        self._by = new  # only what is kept vouches for anything
+        self._by = new  # only a stored authority may sign certificates
 
     async def _certificates(self, snapshot: Snapshot, asked: Gateway) -> None:
-        """What gateways show, and what their users do."""
+        """The certificates of the gateways and of their users."""
         by = self._by
         if by is None:
             return
@@ -174,7 +174,7 @@ class Gateways:
 
 
 def _made_for(snapshot: Snapshot, clients: Iterable[str]) -> dict[str, str]:
-    """What asked for the keys that gateways mount: they read them only when they start."""
+    """The rotation annotations of the mounted keys. Gateways read keys only at startup."""
     asked: dict[str, str] = {}
     for client in clients:
         found = snapshot.find(SECRET, snapshot.subject.client_secret(client)) or {}

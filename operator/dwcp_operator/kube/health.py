@@ -17,20 +17,20 @@ CONTACT_S_MAX: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """What is so now: ages in seconds; `age_s` is None while this process only stands by."""
+    """The current health, with ages in seconds. `age_s` is None on standby."""
 
     leads: bool
     age_s: float | None
     contact_age_s: float
 
     def problem(self) -> str | None:
-        """Why the process should be started again; an API server that is away is no reason."""
+        """Why the process should be restarted. An unreachable API server is not a reason."""
         if self.age_s is not None and self.age_s > AGE_S_MAX:
             return f"a cluster's last round ended {self.age_s:.0f} s ago"
         return None
 
     def hindrance(self) -> str | None:
-        """Why it can not do its work now."""
+        """Why it cannot do its work now."""
         if self.contact_age_s > CONTACT_S_MAX:
             return f"no response from the API server for {self.contact_age_s:.0f} s"
         return self.problem()
@@ -51,7 +51,7 @@ class HealthServer:
         )
 
     async def start(self, host: str, port: int) -> None:
-        """Listen. Raises OSError when the address can not be bound."""
+        """Listen. Raises OSError when the address cannot be bound."""
         await self._runner.setup()
         await web.TCPSite(self._runner, host, port).start()
 

@@ -28,7 +28,7 @@ class JsonLines(logging.Formatter):
 
 
 def configure() -> None:
-    """Log to standard error; kopf says only what goes wrong."""
+    """Log to standard error. From kopf, log only problems."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines())
     root = logging.getLogger()

@@ -14,7 +14,7 @@ from dwcp_operator.resource.rules import size_bytes
 
 GROWS_ONLINE_MS: Final = 180_000
 """A kubelet looks at a Pod's volumes every minute or so, and most drivers grow them in use. One
-that has not grown after so long waits for a restart."""
+that has not grown after this long waits for a restart."""
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
 
@@ -30,7 +30,7 @@ def is_going(found: Mapping[str, Any] | None) -> bool:
 
 
 def last_words(pod: Mapping[str, Any]) -> str:
-    """What the container of a Pod said when it last ended."""
+    """The last termination message of a Pod's container."""
     statuses: list[Any] = pod.get("status", {}).get("containerStatuses") or []
     for state in ("state", "lastState"):
         ended = statuses[0].get(state, {}).get("terminated", {}) if statuses else {}
@@ -40,10 +40,10 @@ def last_words(pod: Mapping[str, Any]) -> str:
 
 
 def member_state(snapshot: Snapshot, name: str, *, begun: bool) -> MemberObserved:
-    """A member's Pod and volume. `begun`: there is a genesis, so that a lost volume is lost.
+    """A member's Pod and volume. `begun`: a genesis exists, so a missing volume counts as lost.
 
-    While a Pod of this name or its volume is still going away, the planner is told of a run that
-    has just ended: it waits, and starts no second Pod.
+    A Pod or volume that is still terminating is reported as a process that has just ended. The
+    planner then waits instead of starting a second Pod.
     """
     pod = snapshot.find(POD, name)
     claim = snapshot.find(CLAIM, snapshot.subject.claim(name))
@@ -78,7 +78,7 @@ class _OfClaim(TypedDict):
 
 
 def _of_pod(pod: Mapping[str, Any] | None, *, running: bool) -> _OfPod:
-    """What the API server knows of a member's Pod; one that is going away is none that runs."""
+    """The state of a member's Pod. A terminating Pod does not count as running."""
     metadata = (pod or {}).get("metadata", {})
     if pod is None or not running:
         gone_ms = _age_ms(metadata.get("deletionTimestamp"))
@@ -100,7 +100,7 @@ def _of_pod(pod: Mapping[str, Any] | None, *, running: bool) -> _OfPod:
 
 
 def _of_claim(claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None) -> _OfClaim:
-    """How large a volume is to be, whether it is, and whether it waits for a restart."""
+    """A volume's requested size, whether it has that size, and whether it needs a restart."""
     asked = _storage((claim or {}).get("spec", {}).get("resources", {}).get("requests"))
     holds = _storage((claim or {}).get("status", {}).get("capacity"))
     pending = _condition(claim or {}, "FileSystemResizePending")
@@ -134,7 +134,7 @@ def _age_ms(since: str | None) -> int:
 
 
 def _zone(snapshot: Snapshot, name: str, pod: Mapping[str, Any] | None) -> str | None:
-    """The site that the member is dealt to, or its node's zone where Pods bear that label."""
+    """The member's assigned site, or its node's zone if the Pod has that label."""
     site = snapshot.subject.cluster.spec.placement.site(name)
     if site is not None:
         return site.name

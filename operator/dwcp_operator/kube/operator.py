@@ -59,7 +59,7 @@ class Operator:
         self._stop = asyncio.Event()
 
     def health(self) -> Health:
-        """What is so now."""
+        """The current health."""
         return Health(
             leads=self._elector.held,
             age_s=self._age_s(),
@@ -92,7 +92,7 @@ class Operator:
         return EXIT_STOPPED
 
     def _ended(self, work: asyncio.Task[None]) -> int:
-        """Work ends only by an error: a lost lease is one that happens."""
+        """Work ends only with an error. Losing the lease is an expected one."""
         error = work.exception()
         assert error is not None, "work goes on for ever"
         if isinstance(error, BaseExceptionGroup) and error.split(LeaseLostError)[1] is None:
@@ -134,8 +134,8 @@ class Operator:
             await asyncio.sleep(SERVED_EVERY_S)
 
     async def _check_definition(self) -> None:
-        """Tell of a definition that is older than this program; it is looked at twice, since what
-        the API server shows of a new one comes a moment later."""
+        """Warn if the CRD is older than this operator. Checks twice, because the API server
+        publishes a new schema with a short delay."""
         for _ in range(2):
             await asyncio.sleep(SERVED_EVERY_S)
             try:

@@ -15,14 +15,14 @@ from dwcp_operator.kube.writer import Writer
 from dwcp_operator.status.event_reasons import EventReason
 
 ASK_AGAIN_S: Final = 300.0
-"""An API that was not there is asked for again after so long."""
+"""How long to wait before checking again for a missing API."""
 
 _NEEDED: Final = {
     POD_MONITOR: ("the Prometheus operator", EventReason.MONITORING_ABSENT),
     PROMETHEUS_RULE: ("the Prometheus operator", EventReason.MONITORING_ABSENT),
     CERTIFICATE: ("cert-manager", EventReason.CERT_MANAGER_ABSENT),
 }
-"""Whose API it is, and what is told where it is not there."""
+"""The program that provides each API, and the event to post if it is missing."""
 
 
 def has_extras(snapshot: Snapshot) -> bool:
@@ -41,7 +41,7 @@ class Extras:
         self._absent: dict[Kind, float] = {}
 
     def actions(self, snapshot: Snapshot) -> Iterator[Awaitable[None]]:
-        """What is to be done now; each may raise ApiError or TakenError."""
+        """The pending actions. Each may raise ApiError or TakenError."""
         subject = snapshot.subject
         asked = extra_objects(subject, only_asked=True)
         for kind, name in extra_objects(subject, only_asked=False):

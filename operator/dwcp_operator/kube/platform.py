@@ -47,7 +47,7 @@ _decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What the operator, not the user, decides for all clusters."""
+    """The operator's settings for all clusters."""
 
     pod: PodSettings
     access_mode: storage.AccessMode = "ReadWriteOnce"
@@ -115,7 +115,7 @@ class KubePlatform:
 
         Raises ApiError when any part cannot be read, and UnreadableError.
         """
-        # What is no longer asked for is looked for once, and then as long as it is there.
+        # Look for unwanted objects once, and then for as long as any remain.
         extras = self._snapshot is None or has_extras(self._snapshot)
         found = await read(self._writer.api, self._namespace, self._name, extras=extras)
         if found is None:
@@ -189,7 +189,7 @@ class KubePlatform:
     # --- what surrounds the members --------------------------------------------------------------
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
-        """Services, policies, budget, monitoring and gateways; whom volumes and keys belong to."""
+        """Services, policies, budget, monitoring and gateways; owners of volumes and keys."""
         found, subject, self._told = self._found, self._subject, ""
         faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
         for body in (
@@ -214,7 +214,7 @@ class KubePlatform:
 
     def _used_tokens(self) -> Iterator[tuple[str, Awaitable[None]]]:
         """Remove a token once the genesis is published and no Pod mounts it."""
-        for member in self._subject.members:  # who is to join still needs its own
+        for member in self._subject.members:  # a joining member still needs its token
             token = self._found.find(SECRET, self._subject.token_secret(member))
             running = self._found.find(POD, member)
             if token is not None and running is not None and not mounts_token(running):
@@ -242,7 +242,7 @@ class KubePlatform:
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
-        """Say who the members are by the newest epoch record; None before there is one."""
+        """Set the members from the newest epoch record; None before there is one."""
         subject = replace(self._subject, present=members, joining=joining)
         self._snapshot = replace(self._found, subject=subject)
 
@@ -251,7 +251,7 @@ class KubePlatform:
         return member_state(self._found, name, begun=self.genesis() is not None)
 
     def strangers(self) -> tuple[str, ...]:
-        """Pods that run as members and are none, nor are to become one."""
+        """Member Pods that belong to neither current nor joining members."""
         return self._found.strangers
 
     def url(self, name: str) -> str | None:
@@ -358,7 +358,7 @@ class KubePlatform:
         if subject.client_keys_secret in missing:
             seeds = {c: Ed25519Signer.generate().seed for c in subject.cluster.spec.clients}
             await self._writer.create(secrets.client_keys(subject, seeds))
-        else:  # the resource names another client since
+        else:  # a client was added to the resource meanwhile
             for client in {*subject.cluster.spec.clients} - self.client_keys().keys():
                 await self.replace_client_key(client)
         for member in subject.members:
@@ -440,7 +440,7 @@ class KubePlatform:
     # --- starting from a backup ------------------------------------------------------------------
 
     async def backup_source(self, *, begun: bool) -> BackupSource:
-        """Who serves the backup; it must be of the genesis that the resource names."""
+        """The state of the backup server. Its backup must match the resource's genesis hash."""
         wanted, name = self.cluster.spec.restore, self._subject.restore_name
         found = self._found.find(POD, name)
         if wanted is None or found is None or is_going(found):

@@ -63,9 +63,9 @@ class Snapshot:
 
     @property
     def strangers(self) -> tuple[str, ...]:
-        """Pods that run as members and are none, nor are to become one.
+        """Member Pods that belong to neither current nor joining members.
 
-        One that is being deleted is none of them: on a node that is gone it stays for ever.
+        Terminating Pods are left out, because on a lost node they never disappear.
         """
         known = {*self.subject.everyone, self.subject.restore_name}
         return tuple(
@@ -113,7 +113,7 @@ async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) 
     """Read everything; None when the resource is gone or being deleted.
 
     `extras` says whether to look for monitoring objects that nobody asks for now. Raises
-    ApiError when any part can not be read, and UnreadableError.
+    ApiError when any part cannot be read, and UnreadableError.
     """
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
@@ -144,7 +144,7 @@ def _given(subject: Subject) -> list[str]:
 def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
     """Secrets and ConfigMaps are read by name: the operator may not list them.
 
-    So are adopted claims, which may bear the labels of an older version.
+    So are adopted claims, which may have the labels of an older version.
     """
     wanted = [(SECRET, subject.admin_secret), (SECRET, subject.client_keys_secret)]
     for client in subject.cluster.spec.clients:
@@ -162,7 +162,7 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
 
 
 def extra_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str]]:
-    """Kinds and names of what other programs act on: those asked for, or all there may be."""
+    """Kinds and names of the optional objects: the requested ones, or all possible ones."""
     asked, spec = subject.cluster.spec.monitoring, subject.cluster.spec
     gateway_tls = None if spec.gateway is None else spec.gateway.tls
     places = (
@@ -180,7 +180,7 @@ def _is_issued(tls: Tls | None) -> bool:
 
 
 def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str]]:
-    """What of the gateways is read by name: when they are asked for, or there may be some."""
+    """The gateway objects to read by name, if they are requested or may still exist."""
     if only_asked and subject.cluster.spec.gateway is None:
         return []
     secrets = [(SECRET, subject.gateway_secret(what)) for what in ("ca", "tls", "client")]
@@ -188,7 +188,7 @@ def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, s
 
 
 def is_ours(subject: Subject, found: Mapping[str, Any]) -> bool:
-    """True for what this resource controls, and for what is kept without an owner for its id."""
+    """True for objects that this resource owns, and for retained objects with its cluster id."""
     metadata = found["metadata"]
     controllers = [r["uid"] for r in metadata.get("ownerReferences", []) if r.get("controller")]
     if controllers:

@@ -22,14 +22,14 @@ from dwcp_operator.resource import backups
 from dwcp_operator.resource.cluster import GROUP, PLURAL, VERSION
 
 IDLE_S: Final = 1.0
-"""How long kopf keeps a task for an object of which nothing new is heard."""
+"""How long kopf keeps the task of an idle object."""
 
 Wake = Callable[[str, str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Wakes:
-    """What an event of a cluster, and one of a backup, calls with namespace and name."""
+    """The callbacks for events of clusters and of backups. They get namespace and name."""
 
     cluster: Wake
     backup: Wake
@@ -40,9 +40,9 @@ class WatchEndedError(Exception):
 
 
 class EventFilter:
-    """Which events say something new.
+    """Filters out events that change nothing.
 
-    A watch that begins anew lists all objects again, and a status that we write comes back as an
+    A restarted watch lists all objects again, and a status that we write comes back as an
     event: each would start a round that reads everything.
     """
 
@@ -61,12 +61,12 @@ class EventFilter:
 
 
 SPEC: Final = ("generation", "labels", "annotations", "deletionTimestamp")
-"""What others change of a resource whose status is ours."""
+"""The parts of a resource that others change. Only we write its status."""
 ANYTHING: Final = ("resourceVersion",)
 
 
 def settings() -> kopf.OperatorSettings:
-    """Time-outs that end a watch which has gone silent, and no more writes than none."""
+    """Settings that time out a silent watch, and keep kopf from writing anything."""
     chosen = kopf.OperatorSettings()
     chosen.posting.enabled = False
     chosen.scanning.disabled = True
@@ -83,7 +83,7 @@ def settings() -> kopf.OperatorSettings:
 
 
 def registry(wakes: Wakes) -> kopf.OperatorRegistry:
-    """What is watched: the resources, and the Pods and claims that bear a cluster's label."""
+    """What is watched: the resources, and the Pods and claims that have a cluster's label."""
     made, news = kopf.OperatorRegistry(), EventFilter()
 
     @kopf.on.login(registry=made)
@@ -144,7 +144,7 @@ async def watch(wakes: Wakes, namespaces: tuple[str, ...], identity: str) -> Non
         kopf.run(
             registry=registry(Wakes(here(wakes.cluster), here(wakes.backup))),
             settings=settings(),
-            # Else kopf asks for the user's name, and a user id alone has none.
+            # Otherwise kopf looks up the user's name, which fails for a bare user id.
             identity=identity,  # type: ignore[arg-type]
             standalone=True,
             clusterwide=not namespaces,

@@ -32,7 +32,7 @@ class Writer:
         self._applied: dict[Key, tuple[str, str]] = {}
 
     async def create(self, body: Object) -> Object:
-        """Make an object. Raises ApiError, and TakenError when its name is in use."""
+        """Create an object. Raises ApiError, and TakenError when its name is in use."""
         self._require()
         try:
             return await self._api.create(body)
@@ -42,7 +42,7 @@ class Writer:
             raise
 
     async def ensure(self, snapshot: Snapshot, body: Object) -> None:
-        """Make an object be as `body` says: applied when it, or what we want of it, has changed.
+        """Apply `body` if it or the object has changed.
 
         Raises ApiError, TakenError.
         """
@@ -79,7 +79,7 @@ class Writer:
         await self._api.evict(found)
 
     async def try_out(self, body: Object) -> None:
-        """Ask the API server whether it would make an object; nothing is made. Raises ApiError."""
+        """Validate an object with a dry run on the API server. Raises ApiError."""
         await self._api.create(body, dry_run=True)
 
     async def serves(self, kind: Kind) -> bool:

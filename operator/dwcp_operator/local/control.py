@@ -68,7 +68,7 @@ async def look(layout: Layout) -> dict[str, Any]:
 
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
-    """Nobody carries steps out: say so, instead of what a supervisor would do."""
+    """Report that no supervisor is running, instead of the steps that it would take."""
     idle = {
         "status": "False",
         "reason": "NotSupervised",

@@ -20,7 +20,7 @@ class AlreadyRunningError(LocalError):
 
 
 class RefusedChangeError(LocalError):
-    """The manifest asks for a change that can not be made to this cluster."""
+    """The manifest asks for a change that cannot be made to this cluster."""
 
 
 class StartFailedError(LocalError):

@@ -1,4 +1,4 @@
-"""The gateway beside a local cluster: etcd's clients find it where etcd would be."""
+"""Runs a gateway for a local cluster, on etcd's usual port."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NAME: Final = "gateway"
 
 
 class LocalGateway:
-    """Keeps a gateway running on a loopback port; None runs none. `emit` is told what happens."""
+    """Keeps a gateway running on a loopback port; None runs none. `emit` gets a line per event."""
 
     def __init__(self, layout: Layout, port: int | None, emit: Callable[[str], None]) -> None:
         self._layout = layout
@@ -33,7 +33,7 @@ class LocalGateway:
         self._answers = False
 
     def look(self) -> None:
-        """Start it if it doesn't run, and say when it answers. Call this again and again."""
+        """Start the gateway if needed, and report when it answers. Call this repeatedly."""
         if self._port is None or not self._layout.genesis.exists():
             return
         if self._process is None:

@@ -1,4 +1,4 @@
-"""The directory of a local cluster: what lies where, and how it is made and opened."""
+"""The directory of a local cluster: its layout, and how it is created and opened."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FORMAT: Final = 1
 class MemberPorts(Struct, frozen=True, rename="camel"):
     """A member's name and its two ports on the loopback.
 
-    `client_tls`: the client port speaks TLS. Clusters made before that do not, for ever, since
+    `client_tls`: the client port speaks TLS. Clusters created without it never do, since
     their genesis names the addresses. `listen_port`: where the member listens for its peers when a
     proxy (`dwcp torture`) has the port that the genesis names; otherwise 0.
     """
@@ -108,7 +108,7 @@ class Layout:
         self.epochs = root / "epochs.msgpack"
         """The epoch records after genesis, as far as they were seen and verified."""
         self.supervisor_log = root / "supervisor.log"
-        """What a supervisor in the background says."""
+        """The log of a background supervisor."""
         self.supervisor_file = root / "supervisor.json"
         """Process id and start time of the supervisor."""
         self.gateway_file = root / "gateway.json"
@@ -121,7 +121,7 @@ class Layout:
         """Strategies of lying members, by name; for tests and the demo only."""
 
     def client_key(self, number: int, name: str) -> Path:
-        """A client's private key: the first client's stands where `dwcp.Client` looks for it."""
+        """A client's private key: the first client's is where `dwcp.Client` looks for it."""
         return self.root / "client.key" if number == 0 else self.root / "clients" / f"{name}.key"
 
     def volume(self, member: str) -> Path:
@@ -133,7 +133,7 @@ class Layout:
         return self.root / "tokens" / member
 
     def log(self, member: str) -> Path:
-        """What the member says."""
+        """The member's log."""
         return self.root / "logs" / f"{member}.log"
 
 
@@ -196,7 +196,7 @@ class Lock:
         return self._file.fileno()
 
     def release(self) -> None:
-        """Give the lock back."""
+        """Release the lock."""
         self._file.close()
 
 

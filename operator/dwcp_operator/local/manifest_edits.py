@@ -60,7 +60,7 @@ def restart(tree: Tree) -> None:
 
 
 def scale(replicas: int) -> Callable[[Tree], None]:
-    """Ask for so many members."""
+    """Set the number of members."""
 
     def change(tree: Tree) -> None:
         tree["spec"]["replicas"] = replicas
@@ -69,7 +69,7 @@ def scale(replicas: int) -> Callable[[Tree], None]:
 
 
 def remove_members(names: Sequence[str], replicas: int) -> Callable[[Tree], None]:
-    """Ask for so many members, without these."""
+    """Set the number of members, and remove the named ones."""
 
     def change(tree: Tree) -> None:
         tree["spec"]["replicas"] = replicas

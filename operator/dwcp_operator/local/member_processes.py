@@ -13,9 +13,9 @@ from dwcp_operator.local.layout import Layout, MemberPorts
 from dwcp_operator.local.processes import MemberProcess, find_members, kill, terminate
 
 STEADY_S: Final = 30.0
-"""After being ready for so long, a member that stops is restarted at once again."""
+"""A member's restart backoff is reset after it has been ready for this long."""
 STOP_S_MAX: Final = 7.0
-"""A member that was asked to stop and still runs after so long is killed."""
+"""A member that was asked to stop and still runs after this long is killed."""
 
 
 @dataclass(slots=True)

@@ -84,7 +84,7 @@ class LocalPlatform:
 
     @property
     def cluster(self) -> DWCPCluster:
-        """The manifest, without what means nothing here."""
+        """The manifest, without the fields that apply only to Kubernetes."""
         return self._cluster
 
     @property
@@ -127,7 +127,7 @@ class LocalPlatform:
         return True
 
     def note_ready(self) -> None:
-        """Remember who is ready by the status, and remove the tokens that have served."""
+        """Record which members are ready, and remove tokens that are no longer needed."""
         for member in self._status.members if self._status is not None else ():
             self._processes.note_ready(member.name, ready=member.ready)
             if member.ready:
@@ -152,7 +152,7 @@ class LocalPlatform:
         self._told = problem
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
-        """Nothing surrounds the members."""
+        """A local cluster has no supporting objects."""
         del seen
         self._told = ""
         return iter(())
@@ -160,7 +160,7 @@ class LocalPlatform:
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
-        """Say who the members are by the newest epoch record; None before there is one."""
+        """Set the members from the newest epoch record; None before there is one."""
         self._members, self._joining = members, joining
 
     def _everyone(self) -> tuple[str, ...]:
@@ -195,7 +195,7 @@ class LocalPlatform:
         return (volume / WRITTEN_LAST if began else volume).exists() and bool(self._ports(name))
 
     def strangers(self) -> tuple[str, ...]:
-        """Replicas in cluster.json that are neither members nor to join."""
+        """Replicas in cluster.json that are neither members nor joining."""
         return tuple(m.name for m in self._file.members if m.name not in self._everyone())
 
     def url(self, name: str) -> str | None:
@@ -250,7 +250,7 @@ class LocalPlatform:
         self._processes.start(place, command, revision=template.revision, lies=lies)
 
     def _strategy(self, name: str) -> str | None:
-        """How this member is to lie: for tests and the demo, and only when that was allowed."""
+        """The member's lying strategy, for tests and the demo. It must be enabled explicitly."""
         chosen = _read(self._layout.testing) if self._allow_strategies else None
         return (
             None if chosen is None else msgspec.json.decode(chosen, type=dict[str, str]).get(name)
@@ -262,7 +262,7 @@ class LocalPlatform:
         return self._processes.stop(name)
 
     async def stop_member(self, name: str) -> bool:
-        """Stop a process; of one that is no member, erase the key and forget the ports too."""
+        """Stop a process. For a former member, also erase its key and release its ports."""
         if self._processes.look(name).process is not None:
             return self._processes.stop(name)
         if name in self.strangers():
@@ -370,7 +370,7 @@ class LocalPlatform:
         self._layout.used_backup.replace(self._layout.backup)
 
     async def drop_backup(self) -> None:
-        """Let them read it no longer."""
+        """Stop offering the backup."""
         self._layout.backup.replace(self._layout.used_backup)
 
 

@@ -51,7 +51,7 @@ def plan_access(
     later = [name for name in sorted(wanted) if may_administer(wanted[name])]
     coming = wanted.keys() - present
     if not now and any(may_administer(held[name]) for name in coming):
-        return ()  # who is to come has no entry yet, and does it then
+        return ()  # a new client has no entry yet, and does it later
     if not now:
         raise ValueError("no client may administer, so permissions cannot be changed")
     if not later:

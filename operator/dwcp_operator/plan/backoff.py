@@ -8,7 +8,7 @@ from typing import Final
 DELAY_MS_MIN: Final = 1_000
 DELAY_MS_MAX: Final = 60_000
 EXIT_DO_NOT_RESTART: Final = 78
-"""The replica's exit code (sysexits EX_CONFIG) for a data directory it can not use."""
+"""The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
 
 
 @dataclass(frozen=True, slots=True)

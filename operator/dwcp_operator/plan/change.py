@@ -111,7 +111,7 @@ def _advance(
         if not member.running:
             yield steps.StartMember(member.name)
         elif _is_outdated(desired, member):
-            # What it was started from may be why it does not learn.
+            # Its old revision may be the reason why it does not catch up.
             yield steps.RemoveMember(member.name)
         elif member.identity is not None and member.report is None:
             yield steps.InviteMember(member.name)

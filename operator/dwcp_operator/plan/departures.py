@@ -1,4 +1,4 @@
-"""Which members are to leave, and why.
+"""Decides which members must leave, and why.
 
 A member leaves at once if its volume is gone, if it is proven to lie, or if the user asks for it.
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
@@ -20,7 +20,7 @@ from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Vo
 from dwcp_operator.plan.quorum import quorum
 
 LAG_MAX: Final = 100
-"""Log entries behind what f+1 members know to be final, with which a member has caught up."""
+"""A member has caught up if it is at most this many entries behind the agreed final index."""
 
 
 class Why(StrEnum):
@@ -48,7 +48,7 @@ def leaving(desired: Desired, observed: Observed, present: tuple[str, ...]) -> M
     agreed = agreement(reports, len(present))
     good = good_members(present, reports, agreed)
     members = [observed.member(name) for name in present]
-    # A change that has begun is not dropped because one look found no quorum.
+    # Do not abandon a running change because one observation found no quorum.
     may_judge = len(good) >= quorum(len(present)) or bool(observed.joining)
     found: dict[str, Why] = {}
     for member in members:
@@ -67,7 +67,7 @@ def leaving(desired: Desired, observed: Observed, present: tuple[str, ...]) -> M
         staying.sort(key=lambda member: member.name in good, reverse=True)
         found |= dict.fromkeys((m.name for m in staying[-surplus:]), Why.FEWER)
     if not found and len(present) == desired.count:
-        # As in a roll: clients may remember for a while where the ones before were.
+        # As in a rolling update, give clients time to forget the old addresses.
         pause_ms = desired.rolling.steady_ms
         steady = all(is_sound(m, agreed, good) and m.steady_for_ms >= pause_ms for m in members)
         if (steady and desired.rolling.settled) or observed.joining:

@@ -1,4 +1,4 @@
-"""What the planner is to achieve, and which revision the members run.
+"""The desired state for the planner, and the revision that members should run.
 
 If a member does not come back with a new revision, the status remembers that revision as failed
 before anything is rolled back. Otherwise the same change would start again. It is tried again when
@@ -49,7 +49,7 @@ def rollout(cluster: DWCPCluster, status: ClusterStatus | None) -> Rollout:
 def desired(
     cluster: DWCPCluster, out: Rollout, now_ms: int, present: tuple[str, ...] | None = None
 ) -> Desired:
-    """What the planner is to achieve; `now_ms` is Unix time, `present` are the current members."""
+    """The desired state; `now_ms` is Unix time, `present` are the current members."""
     upgrade = cluster.spec.upgrade
     window = upgrade.window
     return Desired(

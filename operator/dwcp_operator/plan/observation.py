@@ -15,7 +15,7 @@ class Volume(StrEnum):
 
 
 class Source(StrEnum):
-    """What is known of who serves a backup."""
+    """The state of the server that provides a backup."""
 
     ABSENT = "absent"
     STARTING = "starting"
@@ -26,12 +26,11 @@ class Source(StrEnum):
 class Rolling:
     """How members are brought to another revision.
 
-    `steady_ms`: so long a restarted member must have been ready before the next one is taken down.
-    `deadline_ms`: a member that has not come back after so long has failed the step.
-    `opens_in_ms`: until the maintenance window opens, 0 while it is open or when there is none.
-    `settled`: all members have once run this revision together, so that one that is down now says
-    nothing about the revision. `failed`: the revision that the user asks for, which was tried and
-    given up for this one.
+    - `steady_ms`: how long a restarted member must be ready before the next one is stopped.
+    - `deadline_ms`: how long a member may take to come back before the step fails.
+    - `opens_in_ms`: time until the maintenance window opens; 0 if it is open or there is none.
+    - `settled`: all members have run this revision together, so failures are not blamed on it.
+    - `failed`: the requested revision, if it failed and was rolled back to this one.
     """
 
     deadline_ms: int = 300_000
@@ -60,16 +59,18 @@ class ModeRule:
 class Desired:
     """What the resource asks for: members by name, in the order of their numbers.
 
-    `adopt`: begin from volumes and the genesis that an earlier cluster left behind. `revision`
-    names what members are to be made from; with "" nothing is rolled. `volume_bytes`: the size of
-    every volume. `paused`: only look. `hibernate`: stop all members and keep what they hold.
-    `restore`: begin from the state in a backup, which somebody must serve to the members.
-    `members` are the present ones; `count` is how many there are to be, 0 where that is not known.
-    `replace_after_ms`: a member that has been failing for so long is replaced; 0 for never.
-    `storage_class`: what volumes are to be made of; a member on another one is replaced.
-    `removals`: members that the user asks to remove; new ones take their places, unless there are
-    to be fewer. `settings`: what the members are yet to agree on, such as "mode Datacenter".
-    `mode`: what decides which mode runs.
+    - `adopt`: start from the volumes and genesis of an earlier cluster.
+    - `revision`: the revision that members should run; "" disables rolling updates.
+    - `volume_bytes`: the size of every volume.
+    - `paused`: only observe.
+    - `hibernate`: stop all members and keep their data.
+    - `restore`: start from a backup, which must be served to the members.
+    - `members`, `count`: the current members, and the desired number (0 if unknown).
+    - `replace_after_ms`: replace a member that has been failing for this long; 0 for never.
+    - `storage_class`: a member whose volume has a different class is replaced.
+    - `removals`: members that the user removes. They are replaced unless the cluster scales down.
+    - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
+    - `mode`: the inputs that decide which mode runs.
     """
 
     cluster: str
@@ -91,7 +92,7 @@ class Desired:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who the members are: by the newest epoch record that was verified, or by an older memory.
+    """The members according to the newest verified epoch record, or else to the last status.
 
     `used` are the names in any record: none is ever used again. `is_current`: the record itself
     was seen, and not only remembered. `old_keys` names those whose identity key is to be changed.
@@ -165,7 +166,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class GenesisSeen:
-    """The genesis a member holds: its hash, signed by this cluster's admin; all signatures in?"""
+    """The hash of a member's admin-signed genesis, and whether all members have signed it."""
 
     hash: bytes
     complete: bool
@@ -193,15 +194,16 @@ class GenesisHeld:
 class MemberObserved:
     """One member as seen now.
 
-    `identity` is its public key, proof and MAC verified. `attempts` counts runs in a row that
-    ended before the member was steady; `stopped_for_ms` is the time since the last of them.
-    `revision` names what the running member was made from, "" when that is not known. `serving`:
-    who runs it finds it ready, whatever it says itself. `unready_for_ms` is the time since it was
-    not found so, `steady_for_ms` the time since it is. `needs_restart`: its volume has grown, and
-    shows it only after a restart. `volume_bytes` is what its volume was asked to hold, 0 when
-    unknown; `growing`: it does not hold that yet. `storage_class`: what its volume is made of, None
-    when unknown. `zone` and `node`: where it runs, None when unknown. `failing_for_ms`:
-    so long it has not voted, or has been far behind, while the others had a quorum.
+    - `identity`: its public key, with proof and MAC verified.
+    - `attempts`: consecutive runs that ended before the member was steady.
+    - `stopped_for_ms`: the time since the last such run.
+    - `revision`: the revision that it runs; "" if unknown.
+    - `serving`: the platform considers it ready, whatever the member reports.
+    - `unready_for_ms`, `steady_for_ms`: how long the platform has found it unready, or ready.
+    - `needs_restart`: its volume has grown, but the new size needs a restart.
+    - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
+    - `storage_class`, `zone`, `node`: None if unknown.
+    - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     """
 
     name: str
@@ -236,8 +238,8 @@ class MemberObserved:
 class Observed:
     """Everything that is seen now. A member that is not listed has never been seen.
 
-    `source`: what is known of who serves the backup that the cluster begins from. `joining` are to
-    become members: what they report counts for nobody else; `former` have a process left.
+    `source` is the state of the backup server during a restore. `joining` are future members, whose
+    reports count only for themselves. `former` are removed members that still have a process.
     """
 
     keys: bool = False

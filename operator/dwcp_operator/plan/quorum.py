@@ -1,4 +1,4 @@
-"""How many votes make a quorum: dwcp.wire.quorum, for whoever knows only the number of members."""
+"""Quorum sizes from the number of members alone. See dwcp.wire.quorum."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Final
 from dwcp.wire import quorum as votes
 
 TRUSTING: Final = frozenset((1, 3, 5))
-"""Members that trust each other (spec.trust Crash) are so many; all other clusters are 3f+1."""
+"""The possible sizes with spec.trust Crash. All other clusters have 3f+1 members."""
 
 
 def faulty_max(n: int) -> int:
-    """How many of n members may fail without harm: f may lie; where none may, a minority stop."""
+    """How many of n members may fail: f under Byzantine trust, a minority under Crash trust."""
     return (n - 1) // 2 if n in TRUSTING else votes.faults(n)
 
 

@@ -4,7 +4,7 @@ No member is stopped unless signed reports show that the others have a quorum wi
 that do not vote come first: they have no vote to lose, and the new revision may repair them. The
 primary comes last and hands over, so that the lead moves only once. The next member waits until the
 last one is back: it votes, has caught up, and has been ready for a while, since clients may
-remember its old address for so long. If a member does not come back in time, the restarts stop
+remember its old address for this long. If a member does not come back in time, the restarts stop
 there.
 """
 
@@ -20,7 +20,7 @@ from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
 
 LAG_MAX: Final = 100
-"""Log entries behind what f+1 members know to be final, with which a member counts as back."""
+"""A member counts as back if it is at most this many entries behind the agreed final index."""
 
 
 def is_begun(genesis: GenesisHeld | None) -> bool:
@@ -35,7 +35,7 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     members = tuple(observed.member(name) for name in desired.members)
     outdated = tuple(m for m in members if _is_outdated(desired, m))
     if not is_begun(observed.genesis):
-        # There are no votes to lose, and no way to ask: what was wrong is made anew at once.
+        # No member votes yet, so restart all outdated ones at once.
         yield from (RollMember(m.name) for m in outdated)
         return
     reports = verified_reports(observed)
@@ -68,7 +68,7 @@ def _next(
         return WaitFor(WaitReason.ROLLED, young)
     if desired.rolling.opens_in_ms > 0:
         return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
-    # Who votes comes after who does not, and the primary last: if the first may not go, none may.
+    # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(names, key=lambda name: (name in good, name == agreed.primary, names.index(name)))
     if len(good - {first}) >= quorum(len(desired.members)):
         return RollMember(first)

@@ -38,7 +38,7 @@ class Action(Step):
 
 
 class ReportFault(Step):
-    """A fault that nobody but a person can mend."""
+    """A fault that only a person can fix."""
 
     __slots__ = ()
 
@@ -74,7 +74,7 @@ class ServeBackup(Action):
 
 @dataclass(frozen=True, slots=True)
 class DropBackup(Action):
-    """Serve the backup no longer: every member has taken its state from it."""
+    """Stop serving the backup, because every member has restored it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +101,7 @@ class CompleteGenesis(Action):
 class RollMember(Action):
     """Stop the member, so that it is started again as the resource asks.
 
-    It hands over first when it leads. Whoever carries this out may be refused by the same budget
-    that guards against evictions, and then asks again.
+    A leader hands over first. If the disruption budget refuses this step, it is retried.
     """
 
     member: str
@@ -117,14 +116,14 @@ class StopMember(Action):
 
 @dataclass(frozen=True, slots=True)
 class InviteMember(Action):
-    """Show a new replica the cluster that it is to join: it learns from then on."""
+    """Invite a new replica, which then starts to copy the data."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
 class AnnounceMembers(Action):
-    """Tell the members who is to join them, so that they let them learn; it is not remembered."""
+    """Announce the joining replicas, so that members let them copy data. Not persisted."""
 
     members: tuple[str, ...]
 
@@ -145,7 +144,7 @@ class ChangeKey(Action):
 
 @dataclass(frozen=True, slots=True)
 class RemoveMember(Action):
-    """Stop who is no member any more, or was to join and is not wanted now."""
+    """Stop a former member, or a joining one that is no longer wanted."""
 
     member: str
 
@@ -197,7 +196,7 @@ class ReportStopped(ReportFault):
 
 @dataclass(frozen=True, slots=True)
 class WaitFor(Step):
-    """Nothing to do for these members but to look again, after `delay_ms` when it is known."""
+    """Wait for these members and check again, after `delay_ms` if that is known."""
 
     reason: WaitReason
     members: tuple[str, ...]
@@ -207,4 +206,4 @@ class WaitFor(Step):
 ABOUT_GENESIS = (CreateGenesis, AdoptGenesis, DeliverGenesis, CompleteGenesis)
 """Steps towards a genesis that all members have signed, and that clients can read."""
 ABOUT_MEMBERS = (InviteMember, AnnounceMembers, OrderMembers, RemoveMember)
-"""Steps towards other members."""
+"""Steps that change the members."""

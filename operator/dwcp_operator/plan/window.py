@@ -21,7 +21,7 @@ class Opening:
     duration_minutes: int
 
     def __post_init__(self) -> None:
-        """Refuse what never opens."""
+        """Reject a window that never opens."""
         assert self.days, "a window opens on some day"
         assert self.days <= set(range(7)), f"days of the week: {self.days}"
         assert 0 <= self.start_minute < 24 * 60, f"a minute of the day: {self.start_minute}"

@@ -266,7 +266,7 @@ def _degraded(seen: Situation) -> Verdict:
 
 
 def _degraded_at_birth(seen: Situation) -> Verdict:
-    """A member that never came up keeps the genesis from being made: it is named."""
+    """Name a member that never started, because it blocks the genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
         m.name

@@ -11,7 +11,7 @@ from typing import Final
 from dwcp_operator.resource.cluster import ClusterStatus
 
 LOOKS: Final = 3
-"""A lost quorum is told when so many looks in a row have found it lost."""
+"""A lost quorum is reported after this many consecutive observations."""
 
 
 class Steadiness:

@@ -1,4 +1,4 @@
-"""Why an event is told; the events themselves are Kubernetes Events, or lines on a terminal."""
+"""The reasons of events, which appear as Kubernetes Events or as lines on a terminal."""
 
 from __future__ import annotations
 

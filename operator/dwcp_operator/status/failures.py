@@ -19,8 +19,8 @@ from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.conditions import Situation
 
 GRACE_S: Final = 60.0
-"""So long a quorum must have been seen before a member is replaced for what is remembered of it,
-and so long it may be gone before all of that is forgotten."""
+"""How long a quorum must be observed before stored failure times can replace a member, and how long
+the quorum may be missing before those times are reset."""
 
 
 def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Mapping[str, str]:

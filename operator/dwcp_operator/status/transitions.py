@@ -32,7 +32,7 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, Literal["Normal", "Warning
 
 
 def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
-    """An Event for each thing that users care about, in the order in which to tell them."""
+    """The events that users care about, in the order in which they are reported."""
     yield from _members(before, after)
     if after.view is not None and (before is None or before.view != after.view):
         yield Transition(EventReason.VIEW_CHANGED, f"view {after.view}, primary {after.primary}")
@@ -85,7 +85,7 @@ _REASONS: dict[str, EventReason] = {
     "Paused": EventReason.PAUSED,
     "Hibernated": EventReason.HIBERNATED,
 }
-"""Reasons of the condition Progressing that are told, whatever its status was."""
+"""Reasons of the condition Progressing that cause an event, whatever its status was."""
 
 
 def _condition(old: Condition | None, new: Condition) -> Transition | None:
@@ -93,12 +93,12 @@ def _condition(old: Condition | None, new: Condition) -> Transition | None:
         known = old is not None and old.reason == new.reason
         return None if known else Transition(_REASONS[new.reason], new.message)
     if new.reason == "Hibernated":
-        return None  # told by Progressing: it was asked for
+        return None  # requested, and reported by Progressing
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
     if old is None and kind == "Normal":
         return None  # a new cluster that is not at risk is no news
     if old is None and new.type == "Available":
-        return None  # it is only being made
+        return None  # the cluster is still being created
     return Transition(reason, f"{new.reason}: {new.message}", kind)

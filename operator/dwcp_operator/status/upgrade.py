@@ -9,7 +9,7 @@ from dwcp_operator.status.conditions import Situation
 
 
 def upgrade_status(cluster: DWCPCluster, out: Rollout, seen: Situation) -> UpgradeStatus:
-    """What the status is to remember of the members' revisions."""
+    """The revisions to record in the status."""
     revision = out.template.revision
     members = [seen.observed.member(name) for name in seen.desired.members]
     updated = [m for m in members if m.running and m.revision == revision]

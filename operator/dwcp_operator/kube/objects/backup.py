@@ -1,4 +1,4 @@
-"""Pods that take a backup, and those that serve one to the members of a cluster to be."""
+"""Pods that take a backup, and Pods that serve one to the members of a new cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Attempt:
     name: str
 
     def metadata(self) -> Object:
-        """Metadata of what goes with the resource."""
+        """Metadata of objects that are deleted with the resource."""
         owner = {
             "apiVersion": API_VERSION,
             "kind": KIND,
@@ -56,7 +56,7 @@ class Attempt:
 
 
 def permit(attempt: Attempt, signed: bytes) -> Object:
-    """The admin's permit for one attempt: good for a quarter of an hour."""
+    """The admin's permit for one attempt, valid for 15 minutes."""
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -68,14 +68,14 @@ def permit(attempt: Attempt, signed: bytes) -> Object:
 
 
 def backup_pod(attempt: Attempt, client_secret: str, settings: PodSettings) -> Object:
-    """The Pod that takes one backup onto the volume, and says what it took when it ends."""
+    """The Pod that writes one backup to the volume, and describes it when it exits."""
     spec = attempt.backup.spec
     arguments = [
         *("backup", "create", "--data", _CLIENT, "--to", _VOLUME, "--keep", str(spec.keep)),
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
-    # an authority is there only where spec.tls names a Secret, and epochs when one has ended
+    # ca.crt exists only if spec.tls names a Secret, and epochs only after the first one
     genesis = {"secretName": client_secret, "items": items, "optional": True}
     volumes: list[Object] = [
         {"name": "backup", "persistentVolumeClaim": {"claimName": spec.claim}},
@@ -104,7 +104,7 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     volumes: list[Object] = [{"name": "backup", "persistentVolumeClaim": claim}]
     mounts = [{"name": "backup", "mountPath": _VOLUME, "readOnly": True}]
     metadata = subject.metadata(subject.restore_name)
-    # not the label that members bear: it must not count as one of them
+    # not the members' label: this Pod must not count as a member
     metadata["labels"] = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
     body = _pod(metadata, arguments, volumes, mounts, settings)
     container = body["spec"]["containers"][0]

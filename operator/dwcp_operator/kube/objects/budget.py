@@ -9,14 +9,14 @@ from dwcp_operator.plan.quorum import quorum
 def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     """The PodDisruptionBudget: a quorum of members that are Ready and not known to be faulty.
 
-    `ready_but_faulty` counts members that Kubernetes takes for good and the cluster does not.
-    The minimum is a number: maxUnavailable would be computed from the resource's scale.
+    `ready_but_faulty` counts members that Kubernetes considers ready but the cluster knows to be
+    faulty. The minimum is a number: maxUnavailable would be computed from the resource's scale.
     """
     n = len(subject.members)
     assert 0 <= ready_but_faulty <= n, f"{ready_but_faulty} of {n} members"
     least = min(n, quorum(n) + ready_but_faulty)
     if subject.joining:
-        least = n  # while others take their places nobody is to be evicted
+        least = n  # allow no evictions during a change of members
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",

@@ -19,7 +19,7 @@ def members(subject: Subject) -> Object:
 
 
 def gateways(subject: Subject) -> Object:
-    """The certificate that gateways show."""
+    """The gateways' server certificate."""
     wanted = subject.cluster.spec.gateway
     assert wanted is not None, "asked for"
     return _certificate(subject, subject.gateway_name, wanted.tls, gateway.names(subject))

@@ -1,7 +1,7 @@
 """The Deployment of the gateways, their Service and disruption budget.
 
-Their Pods do not bear the label by which members are found: a gateway is no member, counts in no
-quorum and is behind no Service of the members.
+Gateway Pods do not have the members' label, so they count in no quorum and are not behind the
+members' Services.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _DEFAULT_REQUESTS: Final = {"cpu": "50m", "memory": "96Mi"}
 
 
 def names(subject: Subject) -> tuple[str, ...]:
-    """The names of the Service in cluster DNS: what certificates made here are for."""
+    """The DNS names of the Service, which our certificates must cover."""
     service, namespace = subject.gateway_name, subject.namespace
     return (
         service,
@@ -96,7 +96,7 @@ def deployment(
         "spec": {
             "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
             "selector": {"matchLabels": selector(subject)},
-            # a watch is cut off when its gateway goes: the next one is there before
+            # stopping a gateway ends its watches, so start the new one first
             "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
             "template": {"metadata": metadata, "spec": _pod(subject, wanted, settings)},
         },
@@ -146,12 +146,12 @@ def _data(subject: Subject, wanted: Gateway) -> Object:
 
 
 def tls_secret(subject: Subject, wanted: Gateway) -> str:
-    """The Secret with what the gateways show: the user's, or the operator's."""
+    """The Secret with the gateways' certificate, from the user or from the operator."""
     return wanted.tls.secret_name or subject.gateway_secret("tls")
 
 
 def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
-    """The clients whose keys the gateways hold: first that in whose name they ask."""
+    """The clients whose keys the gateways have. Their default client comes first."""
     own = wanted.client or subject.cluster.spec.clients[0]
     others = () if wanted.users is None else wanted.users.clients
     return (own, *(name for name in others if name != own))

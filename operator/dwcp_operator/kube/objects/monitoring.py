@@ -71,7 +71,7 @@ def pod_monitor(subject: Subject) -> Object:
 
 
 def _endpoint(subject: Subject) -> Object:
-    """What is scraped; a member's own certificate is vouched for by nobody, and is not checked."""
+    """The scrape endpoint. A member's self-signed certificate is not verified."""
     endpoint: Object = {"port": "client", "path": "/metrics", "interval": SCRAPE_INTERVAL}
     if subject.speaks_tls:
         endpoint |= {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}

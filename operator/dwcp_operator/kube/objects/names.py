@@ -49,14 +49,14 @@ class Subject:
 
     @property
     def everyone(self) -> tuple[str, ...]:
-        """Members, and who is to become one."""
+        """Current and joining members."""
         return (*self.members, *self.joining)
 
     @property
     def cluster_id(self) -> str:
         """32 hex digits: the resource's UID, which is random and given once, or the adopted id.
 
-        Taking the UID means that it can not be made twice, by two operators or after a crash.
+        Using the UID prevents two different ids, from two operators or after a crash.
         """
         adopt = self.cluster.spec.adopt
         return adopt.cluster_id if adopt is not None else self.uid.replace("-", "")
@@ -137,8 +137,8 @@ class Subject:
     def claim(self, member: str) -> str:
         """The member's PersistentVolumeClaim.
 
-        It carries the cluster's id, so that a new cluster of the same name never finds itself
-        on the volumes of an old one: taking those over is asked for by name.
+        The name contains the cluster's id, so a new cluster with the same name never uses an old
+        one's volumes unless it adopts them explicitly.
         """
         adopt = self.cluster.spec.adopt
         adopted = {v.member: v.claim for v in adopt.volumes} if adopt is not None else {}
@@ -201,7 +201,7 @@ class Subject:
         }
 
     def metadata(self, name: str, member: str | None = None) -> Object:
-        """Metadata of an object that goes with the resource."""
+        """Metadata of an object that is deleted with the resource."""
         return {**self.kept_metadata(name, member), "ownerReferences": [self.owner()]}
 
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
@@ -209,7 +209,7 @@ class Subject:
         return {"name": name, "namespace": self.namespace, "labels": self.labels(member)}
 
     def reclaimed_metadata(self, name: str, member: str | None = None) -> Object:
-        """Metadata of what follows spec.storage.reclaim: with Delete it goes with the resource."""
+        """Metadata of an object that is kept or deleted according to spec.storage.reclaim."""
         if self.cluster.spec.storage.reclaim == "Delete":
             return self.metadata(name, member)
         return self.kept_metadata(name, member)

@@ -1,4 +1,4 @@
-"""How members are reached: Services, NetworkPolicy, and their powerless account."""
+"""The members' Services, NetworkPolicy and ServiceAccount."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": "client"},)
 def members_service(subject: Subject) -> Object:
     """The headless Service: a name for each member, published before it is ready.
 
-    Members that wait for the genesis are not ready, and must be found to become so.
+    Members must be reachable to receive the genesis, and are not ready until then.
     """
     ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": "peer"}]
     return {

@@ -26,7 +26,7 @@ _DEFAULT_REQUESTS: Final = {"cpu": "50m", "memory": "128Mi"}
 
 @dataclass(frozen=True, slots=True)
 class PodSettings:
-    """What the operator, not the user, decides of all Pods.
+    """The operator's settings for all Pods.
 
     `image` runs where the resource names none; `pull_policy` None leaves it to Kubernetes.
     """
@@ -107,7 +107,7 @@ def _container(
             *_arguments(subject, member, with_token=with_token),
             *template.features.arguments(*_place(subject, member)),
         ],
-        # A volume that can not be used is shown in the status; restarting would not help it.
+        # A volume that cannot be used is shown in the status; restarting would not help it.
         "env": [{"name": "DWCP_STAY_ON_REFUSAL", "value": "1"}],
         "ports": [
             {"name": "client", "containerPort": CLIENT_PORT},
@@ -143,7 +143,7 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
 
 
 def _place(subject: Subject, member: str) -> tuple[int, int]:
-    """A member's place among the members; who is to join comes last."""
+    """A member's position in the list. Joining members come last."""
     members = subject.members
     return members.index(member) if member in members else len(members), len(members)
 
@@ -169,7 +169,7 @@ def _probe(subject: Subject, path: str, *, period_s: int, failures: int) -> Obje
 
 
 def _resources(template: PodTemplate) -> Object:
-    """What the user wrote, or a small guarantee, so that members are not the first to go."""
+    """The user's resources, or a small default request so that members are not evicted first."""
     resources = template.resources.model_dump(mode="json", exclude_none=True)
     return resources or {"requests": dict(_DEFAULT_REQUESTS)}
 
@@ -187,7 +187,7 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
 
 
 def _placed(placement: Placement, member: str) -> Object:
-    """Where the member may run, by the user's word; absent fields are left to Kubernetes."""
+    """The user's placement settings. Unset fields are left to Kubernetes."""
     site = placement.site(member)
     selector = {**(placement.node_selector or {}), **(site.node_selector if site else {})}
     wanted = [
@@ -202,10 +202,10 @@ def _placed(placement: Placement, member: str) -> Object:
 
 
 def _tolerations() -> list[Object]:
-    """Stay on a node that is not reached.
+    """Tolerate an unreachable node.
 
     The volume is there, the Pod can run nowhere else, and it is never deleted by force: being
-    evicted would only make it start anew when the node comes back.
+    evicted would only make it restart when the node comes back.
     """
     keys = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]

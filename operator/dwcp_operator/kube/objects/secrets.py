@@ -82,10 +82,10 @@ def client(
     files: Mapping[str, bytes],
     made_for: Mapping[str, str] | None = None,
 ) -> Object:
-    """What a client's pod mounts and names with `--data`: its key, the genesis, and what helps.
+    """The Secret that a client mounts and passes to `--data`, with its key and the genesis.
 
     Later epochs and an authority may be added to it. `made_for` are the annotations that asked for
-    the key: who mounts it sees by them that it is another one.
+    the key: they show when the key was rotated.
     """
     metadata = subject.metadata(subject.client_secret(name))
     if made_for:
@@ -108,7 +108,7 @@ def client_patch(
 ) -> Object | None:
     """A merge patch that adds what is wanted and differs; None when there is nothing to do.
 
-    Secrets that an earlier operator made can not be changed, and stay as they are.
+    Secrets that an earlier operator made cannot be changed, and stay as they are.
     """
     held = found.get("data") or {}
     encoded = {name: base64.b64encode(value).decode() for name, value in wanted.items()}

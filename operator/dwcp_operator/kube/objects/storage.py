@@ -13,7 +13,7 @@ AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
     """The empty volume of a new member.
 
-    ReadWriteOncePod keeps a second Pod from ever running on it, where the volume's driver can.
+    ReadWriteOncePod keeps a second Pod from ever running on it, if the driver supports it.
     """
     storage = subject.cluster.spec.storage
     spec: Object = {
