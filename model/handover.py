@@ -39,7 +39,7 @@ class State(NamedTuple):
 
 
 def is_old(state: State, node: Node) -> bool:
-    """Whether a replica was a member before, and is none now."""
+    """Whether a replica is a former member."""
     return state.epoch not in node.epochs and min(node.epochs) < state.epoch
 
 

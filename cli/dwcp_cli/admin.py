@@ -219,7 +219,7 @@ def _trust(data_dir: Path) -> Trust:
 
 
 def known_of(data_dir: Path) -> tuple[CertifiedRecord, ...]:
-    """The records that were seen before: who began the cluster may all be gone."""
+    """The records saved earlier. The founding members may all be gone."""
     try:
         return stored_records(data_dir)
     except (msgspec.DecodeError, OSError) as error:

@@ -119,7 +119,7 @@ async def _create(
     directory: Path,
     timeout_s: float,
 ) -> fetch_backup.VerifiedBackup:
-    """From whichever member shows one that holds. Raises NotTakenError with all that was said."""
+    """Take a backup from any member that has a valid one. Raises NotTakenError."""
     path = directory / fetch_backup.file_name(genesis.cluster)
     ends_s, trust = time.monotonic() + timeout_s, trust_in(data_dir)
     async with aiohttp.ClientSession() as http:

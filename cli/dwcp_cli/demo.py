@@ -78,7 +78,7 @@ class Load:
                 finally:
                     stop.set()
         except BaseExceptionGroup as group_error:
-            # What failed first is what is told; the others are what it dragged along.
+            # Report the first failure. The others follow from it.
             raise group_error.exceptions[0] from None
 
     async def _write(self, stop: asyncio.Event) -> None:

@@ -121,7 +121,7 @@ def edit(
 
     async def run(client: Client) -> None:
         found = client.doc(name)
-        if not offline:  # on the newest text, if it is to be had
+        if not offline:  # edit the newest text, if available
             with suppress(errors.TimedOut):
                 await found.synced(int(min(timeout_s, LOOK_S_MAX) * 1000))
         with found.edit() as transaction:
@@ -151,7 +151,7 @@ def watch(
 
     try:
         _with_client(data_dir, timeout_s, via, run, keep=False)
-    except BrokenPipeError:  # whoever read this has gone; nothing is left to be said
+    except BrokenPipeError:  # the reader closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -182,8 +182,7 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
 def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
     """Print one member's conflict history of document NAME, as JSON.
 
-    What waits for people, what became of the others and how long it took, and the share that each
-    strategy resolved.
+    Shows open conflicts, how and how fast the others were resolved, and each strategy's share.
     """
 
     async def run(client: Client) -> None:
@@ -247,7 +246,7 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
 
 
 async def _until_safe(found: Doc, timeout_s: float) -> None:
-    """Say what became of the edit; local is an exit code of its own."""
+    """Print the edit's outcome. An edit that is only local has its own exit code."""
     try:
         if timeout_s:
             await found.safe(int(timeout_s * 1000))

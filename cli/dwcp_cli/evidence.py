@@ -171,7 +171,7 @@ def _judge(chain: RecordChain, encoded: object) -> dict[str, Any] | None:
 
 
 async def _collect(chain: RecordChain) -> list[object]:
-    """The proofs that members show; who does not answer is passed over, and any may lie.
+    """Collect the members' proofs, unverified. Members that do not answer are skipped.
 
     Takes the epoch records that they show into the chain, where they hold.
     """

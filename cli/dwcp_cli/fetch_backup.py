@@ -32,7 +32,7 @@ _SHORT: Final = aiohttp.ClientTimeout(total=1.0)
 
 
 class NotTakenError(Exception):
-    """A member gave no backup, or none that holds; says why."""
+    """A member sent no backup, or an invalid one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ async def _download(
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
 ) -> list[Member]:
-    """Whom to ask for a backup: the first to answer comes first, and who is silent last."""
+    """The members to ask for a backup, fastest first and silent ones last."""
     named = {m.name: m for m in (*chain.current.members, *chain.genesis.members)}
 
     async def ask(member: Member) -> Member | None:

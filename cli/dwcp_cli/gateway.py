@@ -149,7 +149,7 @@ def gateway(
 def tls_files(
     certificate: Path | None, key: Path | None, authority: Path | None
 ) -> TlsFiles | None:
-    """What the gateway shows its users; refused here when it can not be used."""
+    """The gateway's TLS settings. Unusable files are refused here."""
     if certificate is None and key is None and authority is None:
         return None
     if certificate is None or key is None:
@@ -243,7 +243,7 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
 
 
 def _password() -> str:
-    """From a terminal twice, unseen; else the first line of the input."""
+    """Prompt twice on a terminal, without echo. Otherwise read the first line of stdin."""
     if sys.stdin.isatty():
         return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
     given = sys.stdin.readline().rstrip("\n")

@@ -146,7 +146,7 @@ def change(
 def _change_members(
     data_dir: Path, names: tuple[str, ...], difference: int, timeout_s: float
 ) -> None:
-    """Let these members go, and have so many more or fewer than before."""
+    """Remove these members, and change the number of members by the given difference."""
     from dwcp_operator.local import control, manifest_edits
 
     tree = run(data_dir, lambda layout: asyncio.run(control.look(layout)))
@@ -170,7 +170,7 @@ def _print_epoch(status: ClusterStatus) -> None:
 
 
 def run(data_dir: Path, work: Callable[[Layout], Result]) -> Result:
-    """Do something with a local cluster; ends the command with a sentence when it is refused."""
+    """Run an action on a local cluster. Exits with an error message if it is refused."""
     from dwcp.identity import KeyFileError
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import open_layout

@@ -1,9 +1,9 @@
-"""`dwcp recover`: a cluster that lost its quorum for good begins anew from what is left.
+"""`dwcp recover`: create a new cluster from the survivors of a permanently lost quorum.
 
-epochs.md has no rule by which fewer than a quorum could decide the next epoch, and there can be
-none: whoever is away may have decided otherwise. So the old chain of records ends. The survivor
-that can prove most gives a backup; a new cluster begins from it, whose genesis names the old
-chain's last record, the entry, and what may be lost, in words that the admin's key signs.
+Fewer than a quorum cannot decide the next epoch (epochs.md), because the missing members may have
+decided otherwise. The old chain of records therefore ends. A new cluster starts from the newest
+backup that a survivor can prove. Its genesis, signed by the admin, names the old chain's last
+record, the last entry, and what may be lost.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _directory = click.Path(path_type=Path, file_okay=False)
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """What survivors show: who they are, and the backup that goes furthest."""
+    """The surviving members, and the newest of their backups."""
 
     members: tuple[str, ...]
     gone: tuple[str, ...]
@@ -144,7 +144,7 @@ async def _survivors(
 def _further(
     best: fetch_backup.VerifiedBackup | None, taken: fetch_backup.VerifiedBackup
 ) -> fetch_backup.VerifiedBackup:
-    """The one of two that goes further; the other's file is removed."""
+    """Return the newer of two backups, and delete the other one's file."""
     if best is None:
         return taken
     better, worse = (taken, best) if taken.origin.index > best.origin.index else (best, taken)
@@ -166,7 +166,7 @@ def _refuse_quorum(
 
 
 def _prepare(data_dir: Path, new_dir: Path, left: Left) -> None:
-    """Keys, backup and manifest of the cluster that goes on."""
+    """Keys, backup and manifest of the recovered cluster."""
     for name in _KEYS:
         source = data_dir / name
         if source.is_dir():

@@ -1,4 +1,4 @@
-"""DWCP: small, precious state kept alive across machines that may be slow, crashed or hostile.
+"""The client of DWCP, a key-value store that stays correct even if some servers are compromised.
 
     async with dwcp.Client.from_directory(".dwcp") as client:
         await client.put("colour", "blue")

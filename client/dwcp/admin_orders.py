@@ -1,6 +1,6 @@
 """Creates the admin's signed orders to change members, clients and settings.
 
-Pure: no clock, no randomness, no I/O. docs/how-to/members.md has the way that a change goes.
+Pure: no clock, no randomness, no I/O. docs/how-to/members.md describes the changes.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ Order = TypeVar("Order", bound=AdminSwitch)
 
 
 def change_fault(chain: RecordChain, names: Sequence[str], ready: Collection[str]) -> str | None:
-    """Why these can not be the next members now, in a sentence; None when they can.
+    """Why these cannot be the next members; None if they can.
 
-    `ready` are the members that vote, by their own signed word.
+    `ready` are the members that vote, according to their signed status.
     """
     record = chain.current
     n, present = len(names), [member.name for member in record.members]
@@ -62,7 +62,7 @@ def change_fault(chain: RecordChain, names: Sequence[str], ready: Collection[str
 
 
 def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
-    """The admin's order that these be the members after the present record."""
+    """The admin's order that these be the members after the current record."""
     record = chain.current
     unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
     return _signed(chain, unsigned, admin)
@@ -118,7 +118,7 @@ def _signed(chain: RecordChain, unsigned: Order, admin: Signer) -> Order:
 
 
 def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Invitation:
-    """What a new replica needs to join, with the present record anchored by the admin."""
+    """What a new replica needs to join, with the current record anchored by the admin."""
     anchor = sign_anchor(chain.genesis, chain.current, admin)
     return Invitation(genesis, tuple(chain.certified), anchor)
 

@@ -1,4 +1,4 @@
-"""What a client can ask for, one method per operation; `Client` and its sync twin have them."""
+"""The client's operations, one method each. `Client` and `SyncClient` both offer them."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ _Response = TypeVar("_Response")
 class Calls(ABC):
     """Operations on the cluster, each answered when enough replicas signed the same answer.
 
-    `timeout_ms` is how long to wait; None means as long as the client was made with. All raise
-    the errors of errors.py; what the cluster refuses is errors.Refused, with etcd's code.
+    `timeout_ms` is how long to wait; None uses the client's default. All methods raise the errors
+    in errors.py. If the cluster refuses an operation, they raise errors.Refused with etcd's code.
     """
 
     @abstractmethod
@@ -83,7 +83,7 @@ class Calls(ABC):
 
     @abstractmethod
     def _header(self, answered: Answered) -> Header:
-        """Where an answer stands."""
+        """The header of an answer."""
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -122,8 +122,8 @@ class Calls(ABC):
     ) -> RangeResult:
         """Read the keys in [key, range_end); `prefix_end` makes a prefix's end.
 
-        Linearizable: through the log, or beside it where the cluster has fast reads.
-        `serializable`: a state that f+1 replicas vouch for, which may be old.
+        Reads are linearizable by default. They go through the log unless the cluster has fast
+        reads. With `serializable`, f+1 replicas confirm the result, but it may be stale.
         """
         request = RangeRequest(
             as_bytes(key),
@@ -151,7 +151,7 @@ class Calls(ABC):
         return DeleteResult(header, result.deleted, result.prev_kvs)
 
     async def command(self, payload: bytes, *, timeout_ms: int | None = None) -> bytes:
-        """Execute a command of the state machine that the cluster's owner embeds; its answer."""
+        """Execute a command of the cluster's custom state machine, and return its answer."""
         _, result = await self.ask(Command(payload), CommandResult, timeout_ms)
         return result.payload
 
@@ -181,7 +181,7 @@ class Calls(ABC):
         return TxnResult(header, result.succeeded, result.responses)
 
     async def compact(self, revision: int, *, timeout_ms: int | None = None) -> Header:
-        """Forget what only reads below `revision` could see."""
+        """Discard the history before `revision`."""
         header, _ = await self.ask(CompactionRequest(revision), CompactionResponse, timeout_ms)
         return header
 
@@ -203,13 +203,13 @@ class Calls(ABC):
     async def lease_grant(
         self, ttl_s: int, lease_id: int = 0, *, timeout_ms: int | None = None
     ) -> LeaseResult:
-        """Make a lease of so many seconds; id 0 lets the store choose one."""
+        """Create a lease with a time to live in seconds. With id 0, the store chooses the id."""
         request = LeaseGrantRequest(ttl_s, lease_id)
         header, result = await self.ask(request, LeaseGrantResponse, timeout_ms)
         return LeaseResult(header, result.id, result.ttl)
 
     async def lease_revoke(self, lease_id: int, *, timeout_ms: int | None = None) -> Header:
-        """End a lease, and delete its keys."""
+        """Revoke a lease, and delete its keys."""
         request = LeaseRevokeRequest(lease_id)
         header, _ = await self.ask(request, LeaseRevokeResponse, timeout_ms)
         return header
@@ -217,7 +217,7 @@ class Calls(ABC):
     async def lease_keep_alive(
         self, lease_id: int, *, timeout_ms: int | None = None
     ) -> LeaseResult:
-        """Give a lease its whole time again; ttl 0 says that there is no such lease."""
+        """Renew a lease. A ttl of 0 in the result means that the lease does not exist."""
         request = LeaseKeepAliveRequest(lease_id)
         header, result = await self.ask(request, LeaseKeepAliveResponse, timeout_ms)
         return LeaseResult(header, result.id, result.ttl)
@@ -225,13 +225,13 @@ class Calls(ABC):
     async def lease_time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout_ms: int | None = None
     ) -> LeaseStanding:
-        """How long a lease still has (ttl -1: there is none), and its keys if `keys`."""
+        """A lease's remaining time (ttl -1 if it does not exist), and its keys if `keys`."""
         request = LeaseTimeToLiveRequest(lease_id, keys)
         header, result = await self.ask(request, LeaseTimeToLiveResponse, timeout_ms)
         return LeaseStanding(header, result.id, result.ttl, result.granted_ttl, result.keys)
 
     async def leases(self, *, timeout_ms: int | None = None) -> LeasesResult:
-        """The ids of all leases, the one that ends first first."""
+        """The ids of all leases, in order of expiry."""
         header, result = await self.ask(LeaseLeasesRequest(), LeaseLeasesResponse, timeout_ms)
         return LeasesResult(header, result.leases)
 
@@ -245,7 +245,7 @@ class Calls(ABC):
     async def set_access(
         self, client: bytes, access: Access | None, *, timeout_ms: int | None = None
     ) -> Header:
-        """Let a client do this from now on, and no more; None: everything. For administrators."""
+        """Replace a client's rights; None allows everything. Requires admin rights."""
         request = AccessSetRequest(client, access)
         header, _ = await self.ask(request, AccessSetResponse, timeout_ms)
         return header
@@ -260,13 +260,13 @@ class Calls(ABC):
     async def set_document_settings(
         self, settings: DocumentSettings, *, timeout_ms: int | None = None
     ) -> Header:
-        """Let these hold for documents from now on, and no others. For administrators."""
+        """Replace the settings of documents. Requires admin rights."""
         request = StrategiesSetRequest(settings)
         header, _ = await self.ask(request, StrategiesResponse, timeout_ms)
         return header
 
     async def frontier(self, document: str, *, timeout_ms: int | None = None) -> Frontier | None:
-        """Below which a document's edits are forgotten; None: nothing is."""
+        """The frontier below which a document's edits are deleted; None if none are."""
         request = FrontierGetRequest(document)
         _, result = await self.ask(request, FrontierResponse, timeout_ms)
         return result.frontier

@@ -1,8 +1,8 @@
-"""Certificates in files, as servers here show them: read anew when the files change.
+"""Server certificates that are reloaded when their files change.
 
-cert-manager and Kubernetes replace the files of a Secret while the server runs. Nobody is told, so
-a handshake looks first: files that have changed and fit together count from that handshake on;
-such as do not fit yet, or are gone, are left for the next one, and what was read last goes on.
+cert-manager and Kubernetes replace a Secret's files without notifying the server, so each handshake
+checks them first. If the new files are missing or do not match yet, the previous certificate stays
+in use.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ class TlsFiles(Struct, frozen=True):
         return context
 
     def stamps(self) -> tuple[_Stamp, ...]:
-        """Differ when a file does. Raises OSError."""
+        """Stamps that change whenever a file changes. Raises OSError."""
         files = (self.certificate, self.key, *([self.authority] if self.authority else []))
         return tuple(_stamp(path) for path in files)
 
 
 def _stamp(path: Path) -> _Stamp:
-    """Differs when the file does. Raises OSError."""
+    """A stamp that changes whenever the file changes. Raises OSError."""
     found = path.stat()
     return found.st_ino, found.st_size, found.st_mtime_ns
 
@@ -69,7 +69,7 @@ class Renewed:
         self._told: object = None
 
     def look(self) -> bool:
-        """Read the files when they have changed; True when they then fit together."""
+        """Reload the files if they have changed. True if the new files are usable."""
         try:
             stamps = self.files.stamps()
             if stamps == self._stamps:
@@ -85,7 +85,7 @@ class Renewed:
 
 
 def renewing_context(files: TlsFiles) -> ssl.SSLContext:
-    """A server's context that follows its files from one handshake to the next.
+    """A server's TLS context that reloads its files before a handshake.
 
     Raises OSError or ssl.SSLError when they cannot be used now.
     """
@@ -103,8 +103,8 @@ def renewing_context(files: TlsFiles) -> ssl.SSLContext:
 class FollowedAuthority(ssl.SSLContext):
     """A client's context that trusts what a file of authorities holds when it connects.
 
-    What was trusted before goes on being so until the process ends: a certificate of the old
-    authority is good until its own end. Make one with `follow`.
+    Old authorities stay trusted until the process ends, so their certificates work until they
+    expire. Create one with `follow`.
     """
 
     _file: Path
@@ -120,7 +120,7 @@ class FollowedAuthority(ssl.SSLContext):
         return context
 
     def wrap_bio(self, *arguments: Any, **named: Any) -> ssl.SSLObject:
-        """As every event loop begins a handshake."""
+        """Event loops call this to start a handshake."""
         try:
             stamp = _stamp(self._file)
             if stamp != self._stamp:

@@ -1,4 +1,4 @@
-"""The verifying client: believes what f+1 replicas signed alike, and names those that lie.
+"""The verifying client. It accepts an answer that f+1 replicas signed, and reports liars.
 
     async with Client.from_directory(Path(".dwcp")) as client:
         await client.put("colour", "blue")
@@ -121,10 +121,10 @@ class Client(Calls):
     ) -> Self:
         """A client of the cluster that `genesis` names, to be used in `async with`.
 
-        A SignedGenesis is checked; a bare EpochRecord is trusted as it stands. `records`, also
+        A SignedGenesis is checked; a bare EpochRecord is trusted as it is. `records`, also
         checked, are those of later epochs that are known: members may have changed since genesis.
         Over TLS a member must show the certificate that its record names, or one that `authority`
-        accepts. Documents are kept in `document_file`, and talked about with the members named in
+        accepts. Documents are kept in `document_file`, and synced with the members named in
         `via`. Raises BadCluster.
         """
         if isinstance(genesis, SignedGenesis):
@@ -151,12 +151,11 @@ class Client(Calls):
         via: Collection[str] | None = None,
         key_file: str = CLIENT_KEY_FILE,
     ) -> Self:
-        """A client of the cluster whose genesis and client key lie in `data_dir`.
+        """A client of the cluster whose genesis and client key are in `data_dir`.
 
-        An authority for the members' TLS certificates may lie beside them, in ca.crt, and later
-        epoch records in epochs.msgpack; with `documents`, what `doc` gives is kept there too.
-        `key_file` names another client's key, seen from `data_dir`.
-        Raises BadCluster.
+        The directory may also contain ca.crt, the authority for the members' TLS certificates, and
+        epochs.msgpack, with later epoch records. With `documents`, offline copies are stored there
+        too. `key_file` is another client's key, relative to `data_dir`. Raises BadCluster.
         """
         found = read_directory(Path(data_dir), key_file)
         file = found.documents if documents else None
@@ -183,7 +182,7 @@ class Client(Calls):
         return self
 
     def _connect(self) -> None:
-        """Be connected to the members of the newest record, and to nobody else."""
+        """Connect to exactly the members of the newest record."""
         current = self._core.checker.current
         for number in current:
             if number not in self._talks:
@@ -263,11 +262,10 @@ class Client(Calls):
         prev_kv: bool = False,
         progress: bool = False,
     ) -> Watch:
-        """What happens to the keys in [key, range_end): use it in `async with`, then `async for`.
+        """Watch the keys in [key, range_end): use it in `async with`, then `async for`.
 
-        From `start_revision` on, or (0) from now on; an empty key with range_end b"\0" means all.
-        `progress`: say also that nothing happened, now and then.
-        Raises Refused for an empty interval.
+        Starts at `start_revision`, or now if that is 0. An empty key with range_end b"\0" means all
+        keys. `progress` enables periodic progress notifications. Raises Refused for an empty range.
         """
         interval = watched(as_bytes(key), as_bytes(range_end))
         if interval is None:
@@ -317,7 +315,7 @@ class Client(Calls):
 
     @property
     def needed(self) -> int:
-        """How many equal replies answer what goes through the log."""
+        """The number of equal replies needed for a request that goes through the log."""
         return self._core.needed
 
     @property
@@ -392,7 +390,7 @@ class Client(Calls):
         return task
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
-        """Nothing here ends by itself: when it does, every caller must hear of it."""
+        """Background tasks should never end. If one does, fail all waiting callers."""
         if task.cancelled():
             return
         self._failure = task.exception() or RuntimeError("it stopped unexpectedly")
@@ -464,7 +462,7 @@ class Client(Calls):
         self._connections[member].send(msgspec.msgpack.encode(pull))
 
     async def _history(self) -> tuple[int, int]:
-        """The store's revision and the compaction's; whatever was done before is not above them."""
+        """The store's current revision and compaction revision."""
         found = await self.store_status()
         return found.header.revision, found.status.compact_revision
 

@@ -1,4 +1,4 @@
-"""One WebSocket to one replica: greeted, kept alive, made again when it breaks.
+"""A WebSocket to one replica, with handshake, keep-alive and reconnection.
 
 The replica speaks first (a nonce); the client signs the nonce and the replica's public key with
 its own. After that, envelopes go out and replies come in, as binary MessagePack frames.
@@ -27,7 +27,7 @@ RECONNECT_MS_MIN: Final = 50
 RECONNECT_MS_MAX: Final = 5000
 GREETING_MS_MAX: Final = 10_000
 REFUSALS: Final = ("hello-unknown-client", "revoked")
-"""With these words a replica closes the connection of somebody who is no client."""
+"""The close reason that a replica sends to an unknown client."""
 
 _draw: Final = random.SystemRandom()
 
@@ -41,7 +41,7 @@ Said = TypeVar("Said")
 
 
 class AnotherMember(ProtocolFault):
-    """The replica shows another key than the record that named it."""
+    """The replica's key differs from the one in its record."""
 
     def __init__(self) -> None:
         super().__init__("another-member")

@@ -1,4 +1,4 @@
-"""What a user's directory holds of a cluster: genesis, client key, authority, documents."""
+"""Reads a client's directory: genesis, client key, certificate authority and documents."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Found(Struct, frozen=True):
 
 
 def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> Found:
-    """What lies there, with the client's key in `key_file`. Raises BadCluster."""
+    """Read the directory, with the client's key in `key_file`. Raises BadCluster."""
     try:
         data = (directory / GENESIS_FILE).read_bytes()
         key = Ed25519Signer.load(directory / key_file)
@@ -60,7 +60,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> Found:
 
 
 def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
-    """The records of later epochs that lie there, unchecked.
+    """The directory's records of later epochs, not yet verified.
 
     Raises msgspec.DecodeError, OSError.
     """
@@ -69,12 +69,12 @@ def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
 
 
 def _authority(path: Path) -> ssl.SSLContext | None:
-    """What the file's certificates vouch for; None without the file. Raises ssl.SSLError."""
+    """A TLS context that trusts the file's certificates, if it exists. Raises ssl.SSLError."""
     return FollowedAuthority.follow(path) if path.exists() else None
 
 
 Trust = Callable[[Member], "aiohttp.Fingerprint | ssl.SSLContext"]
-"""What a member's TLS certificate is held against."""
+"""What a member's TLS certificate is checked against."""
 
 
 def pinned(member: Member) -> aiohttp.Fingerprint:
@@ -85,7 +85,7 @@ def pinned(member: Member) -> aiohttp.Fingerprint:
 
 
 def trust_in(directory: Path) -> Trust:
-    """The authority that lies there, or else the members' records. Raises BadCluster."""
+    """The authority in the directory, or else the members' records. Raises BadCluster."""
     try:
         authority = _authority(directory / AUTHORITY_FILE)
     except OSError as error:

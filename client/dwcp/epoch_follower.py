@@ -34,7 +34,7 @@ def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
 
 
 class RecordRequests:
-    """Whom to ask for records: every member that owes no answer. Pure; simulated clients use it."""
+    """Picks the members to ask for records: those with no pending request. No I/O."""
 
     def __init__(self, checker: ReplyChecker) -> None:
         self._checker = checker
@@ -52,7 +52,7 @@ class RecordRequests:
 
 
 class EpochFollower:
-    """Asks members for records of which it has heard, or that could say why they turn it away.
+    """Fetches records when a newer epoch is mentioned, or when members refuse this client.
 
     `ask` fetches what a member shows after an epoch, `learn` takes it.
     """
@@ -71,7 +71,7 @@ class EpochFollower:
         self._questions = RecordRequests(checker)
 
     def heard_of(self, epoch: int) -> None:
-        """Somebody spoke of an epoch that may be new."""
+        """A member mentioned an epoch that may be new."""
         self._checker.unknown_epoch = max(self._checker.unknown_epoch, epoch)
         self.look()
 

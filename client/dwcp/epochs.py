@@ -1,10 +1,10 @@
 """The chain of epoch records: who the members are now, proven without trust in any replica.
 
-Each record is decided by a quorum of the members of the one before, so whoever knows one record
-for certain can check all that follow (epochs.md, Changing members). Old keys are the danger: a
-removed member's key, stolen later, can sign another future for its old epoch. Whoever was away
-therefore starts from a fresh anchor, the hash of the current record, signed by the admin key;
-from genesis alone the chain proves only that no quorum of old keys was stolen.
+Each record is decided by a quorum of the members of the one before, so anyone who trusts one record
+can check all that follow (epochs.md, Changing members). Old keys are the danger: a removed member's
+key, stolen later, can sign another future for its old epoch. A client that was offline therefore
+starts from a fresh anchor, the hash of the current record, signed by the admin key; from genesis
+alone the chain proves only that no quorum of old keys was stolen.
 
 Pure: no clock, no randomness, no I/O.
 """
@@ -125,7 +125,7 @@ class RecordChain:
         return self._records[epoch] if 0 <= epoch < len(self._records) else None
 
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Take the records that follow; why the first bad one does not hold, or None.
+        """Add the following records. Returns why the first invalid one fails, or None.
 
         Records that are known already are passed over.
         """

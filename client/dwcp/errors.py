@@ -8,11 +8,11 @@ DWCPError
 │   ├── Busy               this client's own queue is full
 │   └── TimedOut           the deadline passed before the operation left this client
 ├── Indeterminate          it may have been executed, or may be yet
-│   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave one same answer in time
+│   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not fit the question
-├── BadCluster             the genesis or the client key does not hold
+├── BadCluster             the genesis or the client key is not valid
 ├── ClientClosed           the client was closed, or not started
-└── ClientFailed           a background task of the client ended: it can not go on
+└── ClientFailed           a background task of the client ended: it cannot continue
 """
 # The names are the ones users read in the documentation: they say what happened.
 # ruff: noqa: N818
@@ -46,7 +46,7 @@ class Refused(NotExecuted):
 
 
 class Compacted(Refused):
-    """A watch stands below the compaction; it can begin anew at `compact_revision`."""
+    """The watch's revision was compacted. It can restart at `compact_revision`."""
 
     def __init__(self, compact_revision: int) -> None:
         super().__init__(
@@ -81,7 +81,7 @@ class Indeterminate(DWCPError):
 
 
 class NotEnoughReplies(Indeterminate):
-    """The operation was sent, but fewer than f+1 replicas gave one same answer in time."""
+    """The operation was sent, but fewer than f+1 replicas gave the same answer in time."""
 
 
 class BrokenAnswer(DWCPError):
@@ -92,7 +92,7 @@ class BrokenAnswer(DWCPError):
 
 
 class BadCluster(DWCPError):
-    """The genesis record or the client key that was given can not be used."""
+    """The genesis record or the client key that was given cannot be used."""
 
 
 class ClientClosed(DWCPError):

@@ -25,7 +25,7 @@ _decode: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
 
 
 class NoReportError(Exception):
-    """A member gave no report that holds; says why."""
+    """A member sent no valid report."""
 
 
 async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member) -> StatusView:
@@ -33,7 +33,7 @@ async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member)
     nonce = secrets.token_bytes(32)
     url = f"{member.client}/dwcp/v1/status?nonce={nonce.hex()}"
     try:
-        # unverified TLS: the report is believed by its signature
+        # TLS is not verified: the signature authenticates the report
         async with http.get(url, ssl=False) as response:
             body = await read_body(response, ANSWER_BYTES_MAX)
             signature = base64.b64decode(response.headers.get("DWCP-Signature", ""))

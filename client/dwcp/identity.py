@@ -78,14 +78,14 @@ class Ed25519Signer:
 
 
 def _verified(public_key: bytes, message: bytes, signature: bytes) -> bytes:
-    """The name of a signature that holds; nothing for what is too short or long to be one."""
+    """The cache key of a valid signature; empty if the lengths are wrong."""
     if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
         return b""
     return sha256(public_key + signature + message).digest()
 
 
 class Ed25519Verifier:
-    """Verifies signatures, and remembers a bounded number of those that held.
+    """Verifies signatures, and caches a limited number of valid ones.
 
     The memory lets a shell check signatures on other threads first (`check`, then `remember`
     on the loop's own thread): the core asks the same question and finds it answered. Only good
@@ -98,7 +98,7 @@ class Ed25519Verifier:
 
     @staticmethod
     def check(public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True only when the signature holds; touches no memory, so any thread may call it."""
+        """True only when the signature is valid; touches no memory, so any thread may call it."""
         if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
             return False
         try:
@@ -121,7 +121,7 @@ class Ed25519Verifier:
             del self._good[next(iter(self._good))]
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True only when the signature holds; False for anything malformed."""
+        """True only when the signature is valid; False for anything malformed."""
         name = _verified(public_key, message, signature)
         if name in self._good:
             return True

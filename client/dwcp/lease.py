@@ -1,4 +1,4 @@
-"""A lease that lives as long as a block of code runs."""
+"""A lease that is kept alive while a block of code runs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Leases(Protocol):
 
 
 class KeptLease:
-    """Granted on entry, renewed three times in its time, revoked on exit.
+    """Granted on entry, renewed three times per time to live, revoked on exit.
 
     `lost` is set when the lease ended without being asked to: its keys are gone.
     """

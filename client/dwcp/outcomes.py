@@ -48,7 +48,7 @@ TicketOutcome = Answered | Declined | Unknown | Broken
 
 
 class Progress(Struct, frozen=True):
-    """Where a ticket stands, for an error message; members by number."""
+    """A ticket's progress, for an error message; members by number."""
 
     sent: bool
     matching: int = 0

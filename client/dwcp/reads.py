@@ -1,4 +1,4 @@
-"""Reads beside the log: asked of every replica at once, believed when enough of them agree.
+"""Reads that bypass the log. They go to all replicas, and succeed if enough of them agree.
 
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──too few can be equal, or too late──> through the log
@@ -61,14 +61,14 @@ NONCE_BYTES: Final = 16
 OVERHEAD_BYTES: Final = 64
 """More than a query's body holds besides its operations."""
 VOTES_PER_MEMBER_MAX: Final = 2
-"""A doubled query is answered twice, perhaps at two revisions."""
+"""A duplicated query is answered twice, perhaps at two revisions."""
 ASK_ALL_EVERY: Final = 16
-"""So many serializable queries pass before all members are asked again, to see who is quickest."""
+"""After this many serializable queries, all members are asked again to find the fastest."""
 WIDEN_SHARE: Final = 4
-"""Of the time that a read may take: then the others are asked, too."""
+"""After this share of a read's timeout, the other members are asked too."""
 SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
-"""Of one answer: a larger one is not kept, and lies about it that come late are not named."""
+"""Larger answers are not kept, so late lies about them go unreported."""
 
 Content = tuple[int, bytes]
 """What must match: revision and results."""
@@ -312,7 +312,7 @@ class Reads:
         self._out.send.extend((member, query) for member in sorted(asked))
 
     def _widen(self, asked: _Asked) -> None:
-        """Ask those who were spared."""
+        """Ask the remaining members."""
         self._out.send.extend((member, asked.query) for member in sorted(asked.others))
         asked.waits_for |= asked.others
         asked.others = set()

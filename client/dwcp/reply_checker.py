@@ -212,7 +212,7 @@ class ReplyChecker:
     def refuse(
         self, member: int, said: ReplicaMessage | Page, envelope_sig: bytes
     ) -> RefusedReason | None:
-        """Why this does not count as the member's word; None when it does.
+        """Why this message is not a valid answer from the member; None if it is.
 
         `envelope_sig` is the signature on what was asked; a refusal is bound to it.
         """
@@ -267,7 +267,7 @@ def _counted(reply: Reply) -> tuple[int, Content]:
 
 
 def results_of(results: bytes) -> tuple[Result, ...] | None:
-    """Decode a reply's results; None when they are none."""
+    """Decode a reply's results; None when they are malformed."""
     try:
         return decode_results(results)
     except (msgspec.DecodeError, RecursionError):
@@ -438,7 +438,7 @@ class Collector:
         return self._compare(list(self._votes))
 
     def _compare(self, members: list[int]) -> Finding:
-        """Hold the votes of `members` against the accepted answer."""
+        """Compare the votes of `members` with the accepted answer."""
         assert self.answer is not None, "nothing to compare with"
         accepted = self.answer.replies
         lies = []

@@ -9,7 +9,7 @@ from dwcp.wire.operations import TxnResult as TxnStep
 
 
 class Header(Struct, frozen=True):
-    """Where an answer stands: `revision` as in etcd's ResponseHeader, `index` in the log."""
+    """An answer's position: `revision` as in etcd's ResponseHeader, `index` in the log."""
 
     cluster_id: bytes
     revision: int
@@ -99,7 +99,7 @@ class LeaseStanding(Struct, frozen=True):
 
 
 class LeasesResult(Struct, frozen=True):
-    """The ids of all leases, the one that ends first first."""
+    """The ids of all leases, in order of expiry."""
 
     header: Header
     ids: tuple[int, ...]

@@ -234,14 +234,14 @@ class SessionCore:
         self._out.send.extend((member, envelope) for member in sorted(self._connected))
 
     def connected(self, member: int) -> None:
-        """A member can be sent to: it gets what went to all, and what went to nobody."""
+        """A member has connected. Send it the broadcast requests, and those not yet sent."""
         self._connected.add(member)
         for item in self._in_flight.values():
             if item.broadcast or not item.sent_to:
                 self._send_to(item, (member,))
 
     def disconnected(self, member: int, now_ms: int) -> None:
-        """A member can not be sent to: what went only to it goes to all others."""
+        """A member has disconnected. Send the requests that went only to it to all others."""
         self._connected.discard(member)
         if self.reads is not None:
             self.reads.disconnected(member)

@@ -182,7 +182,7 @@ class SyncClient:
         return self._run(self._client.txn(compare, success, failure, timeout_ms=timeout_ms))
 
     def compact(self, revision: int, *, timeout_ms: int | None = None) -> Header:
-        """Forget what only reads below `revision` could see."""
+        """Discard the history before `revision`."""
         return self._run(self._client.compact(revision, timeout_ms=timeout_ms))
 
     def store_status(self, *, timeout_ms: int | None = None) -> StatusResult:
@@ -202,21 +202,21 @@ class SyncClient:
     def lease_grant(
         self, ttl_s: int, lease_id: int = 0, *, timeout_ms: int | None = None
     ) -> LeaseResult:
-        """Make a lease, as Client.lease_grant."""
+        """Create a lease, as Client.lease_grant."""
         return self._run(self._client.lease_grant(ttl_s, lease_id, timeout_ms=timeout_ms))
 
     def lease_revoke(self, lease_id: int, *, timeout_ms: int | None = None) -> Header:
-        """End a lease, and delete its keys."""
+        """Revoke a lease, and delete its keys."""
         return self._run(self._client.lease_revoke(lease_id, timeout_ms=timeout_ms))
 
     def lease_keep_alive(self, lease_id: int, *, timeout_ms: int | None = None) -> LeaseResult:
-        """Give a lease its whole time again, as Client.lease_keep_alive."""
+        """Renew a lease, as Client.lease_keep_alive."""
         return self._run(self._client.lease_keep_alive(lease_id, timeout_ms=timeout_ms))
 
     def lease_time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout_ms: int | None = None
     ) -> LeaseStanding:
-        """How long a lease still has, as Client.lease_time_to_live."""
+        """A lease's remaining time, as Client.lease_time_to_live."""
         return self._run(
             self._client.lease_time_to_live(lease_id, keys=keys, timeout_ms=timeout_ms)
         )
@@ -232,7 +232,7 @@ class SyncClient:
     def set_access(
         self, client: bytes, access: Access | None, *, timeout_ms: int | None = None
     ) -> Header:
-        """Let a client do this from now on, and no more; None: everything."""
+        """Replace a client's rights; None allows everything."""
         return self._run(self._client.set_access(client, access, timeout_ms=timeout_ms))
 
     @contextmanager
@@ -245,7 +245,7 @@ class SyncClient:
         filters: Sequence[Filter] = (),
         prev_kv: bool = False,
     ) -> Iterator[Iterator[News]]:
-        """What happens to the keys in [key, range_end), as Client.watch; each `next` waits.
+        """Watch the keys in [key, range_end), as Client.watch; each `next` waits.
 
         with client.watch("k") as watch:
             for news in watch: ...

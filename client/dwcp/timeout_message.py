@@ -10,7 +10,7 @@ from dwcp.wire.records import Member
 
 
 class ConnectionState(Protocol):
-    """A connection to a member, as far as it is told of here."""
+    """The state of a connection to a member, as needed for the message."""
 
     member: int
     up: bool
@@ -23,7 +23,7 @@ def what_is_missing(
     connections: Iterable[ConnectionState],
     deadline_ms: int,
 ) -> str:
-    """How far a request has come, in words; members are told by name."""
+    """Describe a request's progress, with the names of the members."""
     parts = [f"no answer within {deadline_ms / 1000:g} s"]
     if progress.sent:
         parts.append(f"{progress.matching} of the {progress.needed} matching replies needed")

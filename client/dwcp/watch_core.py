@@ -6,22 +6,21 @@ so that claims of different length can still be compared, revision by revision:
     quiet   f+1 members claim that nothing happened up to a revision: so it is
     told    f+1 members claim that the next thing happened in this revision, and was exactly this
 
-At least one honest member is among them, and it has executed what it tells. At most f silent
-members delay nothing; a member that tells otherwise than f+1 others, over its signature, has lied
-and is not asked again. A member that comes back is pulled from where the watch stands.
+At least one of them is honest and has executed what it reports. Up to f silent members cause no
+delay. A member whose signed report contradicts f+1 others has lied, and is not asked again. A
+member that reconnects is pulled from the watch's current position.
 
 Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
 an event before it executes the compaction, another one after it. A revision that lacks any is
 therefore taken without all of them. So there are two honest versions of a revision; of the 2f+1
 honest members f+1 tell the same one, and the other version is no lie.
 
-Members and f are those of the newest epoch record that the client has verified. When the next one
-is, the watch goes on with its members: what those who stay told still counts, since epochs share
-one history; what those who left told does not, and all are asked anew, because what they said of
-an epoch that was not known yet was dropped.
+The members and f come from the newest verified epoch record. When that changes, reports of the
+remaining members still count, because epochs share one history. Reports of removed members are
+dropped. All members are asked again, because answers from an unknown epoch were discarded.
 
-A member is pulled on while little of what it told waits for the others, and while the consumer
-takes what was delivered: so a watch holds a bounded part of the history.
+A member is pulled only while few of its events await confirmation, and while the consumer keeps up.
+This limits a watch's memory.
 
 Sans-IO, as session.py.
 """
@@ -49,9 +48,9 @@ from dwcp.wire.watch import (
 )
 
 AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of one member's claims that the others have not confirmed; it is not pulled on beyond that."""
+"""The limit for one member's unconfirmed claims. Above it, the member is not pulled."""
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Of the events of one revision: a member that claims more is not believed."""
+"""The limit for the events of one revision. Larger claims are rejected."""
 
 Told = tuple[int, bytes]
 """A revision and its events as encoded."""
@@ -66,7 +65,7 @@ class Delivery(Struct, frozen=True):
 
 
 class Cancelled(Struct, frozen=True):
-    """The watch stands below the compaction: what came after it is no longer known."""
+    """The watch's position was compacted, so its next events are gone."""
 
     watch: int
     compact_revision: int
@@ -91,7 +90,7 @@ class WatchOutput(Struct):
 
 
 class _Claims(Struct):
-    """What one member has told in one watch, above what is delivered.
+    """One member's claims in one watch that are not delivered yet.
 
     `after` is the place up to which it told; `told` are whole revisions with events, `part` the
     events of a revision that is not whole yet.
@@ -114,7 +113,7 @@ class _Claims(Struct):
 
     @property
     def whole(self) -> int:
-        """The last revision that it told to its end."""
+        """The last revision that the member reported completely."""
         revision, sub = self.after
         return revision if sub == LAST else revision - 1
 
@@ -184,7 +183,7 @@ class WatchCore:
             self._pull_all(watch)
 
     def hurry(self, number: int) -> None:
-        """Ask how far the history has come: news follow, even if they are none."""
+        """Request a progress notification, even if there are no events."""
         watch = self._watches.get(number)
         if watch is None:
             return
@@ -209,7 +208,7 @@ class WatchCore:
             self._go_on(watch)
 
     def connected(self, member: int) -> None:
-        """A member can be asked: every watch goes on with it from where the watch stands."""
+        """A member has connected. Each watch pulls from it at its current position."""
         if member not in self._checker.current:
             return
         self._connected.add(member)
@@ -221,14 +220,14 @@ class WatchCore:
             self._pull(watch, member)
 
     def disconnected(self, member: int) -> None:
-        """A member can not be asked; what it told still counts."""
+        """A member has disconnected. Its claims still count."""
         self._connected.discard(member)
         for watch in self._watches.values():
             if (claims := watch.claims.get(member)) is not None:
                 self._forget(member, claims)
 
     def retry(self) -> None:
-        """Ask again whoever was busy."""
+        """Retry the members that were busy."""
         for watch in self._watches.values():
             self._pull_all(watch)
 
@@ -326,7 +325,7 @@ class WatchCore:
             self.remove(watch.number)
 
     def _take(self, watch: _Watch, member: int, claims: _Claims, page: Page) -> None:
-        """Add what a member signed to its claims; a claim that can not be true is a lie."""
+        """Add what a member signed to its claims; a claim that cannot be true is a lie."""
         if page.compact_revision:
             if page.compact_revision <= claims.after[0]:
                 self._convict(member, "reported a compaction below the requested revision")
@@ -355,7 +354,7 @@ class WatchCore:
 
     @staticmethod
     def _restart_part(claims: _Claims) -> None:
-        """What was told of a revision that is not whole will be told again, if at all."""
+        """Drop an incomplete revision. The member will send it again if needed."""
         if claims.part:
             claims.part, claims.part_bytes = [], 0
             claims.after = (claims.whole, LAST)
@@ -400,7 +399,7 @@ class WatchCore:
         self._check_compacted(watch)
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
-        """Hold all claims up to `revision` against what is true: `data` there, nothing before."""
+        """Check all claims up to `revision` against the result: `data` there, nothing before."""
         for member, claims in watch.claims.items():
             if member in self.lies:
                 continue
@@ -433,7 +432,7 @@ class WatchCore:
 def _fault(
     watch: _Watch, claims: _Claims, page: Page, events: tuple[WatchEvent, ...]
 ) -> str | None:
-    """Why an honest member can not have signed these events as an answer to its pull."""
+    """Why an honest member cannot have signed these events as an answer to its pull."""
     if page.upto < claims.after:
         return "sent less than was requested"
     before = claims.after[0] + (claims.after[1] == LAST)

@@ -25,9 +25,9 @@ from websockets.uri import parse_uri
 CONNECT_S_MAX: Final = 10.0
 CLOSE_S_MAX: Final = 1.0
 HEARTBEAT_S: Final = 10.0
-"""A replica that says nothing for twice that long is given up."""
+"""A replica that is silent for twice this long is disconnected."""
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
-"""More than a replica leaves unread is dropped: the session sends it again."""
+"""The limit for unsent data. Further frames are dropped, and the session resends them."""
 
 
 class Disconnected(Exception):  # noqa: N818 - an event, not a fault
@@ -39,7 +39,7 @@ class Disconnected(Exception):  # noqa: N818 - an event, not a fault
 
 
 class ProtocolFault(Exception):  # noqa: N818 - whose fault it is matters: the replica's
-    """The replica did not speak the protocol; `reason` is an enumerated word."""
+    """The replica did not speak the protocol; `reason` is a reason code."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the replica did not speak the protocol ({reason})")
@@ -47,7 +47,7 @@ class ProtocolFault(Exception):  # noqa: N818 - whose fault it is matters: the r
 
 
 class WrongCertificate(Exception):  # noqa: N818 - whose fault it is matters: the replica's
-    """The replica shows another certificate than its record names."""
+    """The replica's certificate differs from the one in its record."""
 
 
 class WebSocket(asyncio.Protocol):
@@ -71,8 +71,8 @@ class WebSocket(asyncio.Protocol):
     async def connect(
         cls, url: str, frame_bytes_max: int, *, certificate: bytes, authority: ssl.SSLContext | None
     ) -> Self:
-        """Connect, and check whom over https: `authority` vouches for it, or else `certificate` is
-        the SHA-256 of what it must show.
+        """Connect. Over https, the replica's certificate must be signed by `authority`, or else
+        have the SHA-256 `certificate`.
 
         Raises OSError, WrongCertificate, Disconnected.
         """
@@ -134,7 +134,7 @@ class WebSocket(asyncio.Protocol):
     def send(self, frame: bytes) -> bool:
         """Send it with all others of this turn of the loop; False when too much is unsent."""
         if self._transport is None or self._core.state is not State.OPEN:
-            return True  # whoever listens is about to hear of it
+            return True  # the listener is about to be notified
         if self._transport.get_write_buffer_size() > SEND_BUFFER_BYTES_MAX:
             return False
         self._core.send_binary(frame)
@@ -193,7 +193,7 @@ class WebSocket(asyncio.Protocol):
         self._lost.set()
 
     def data_received(self, data: bytes) -> None:
-        """Take what has arrived; frames go to whoever listens."""
+        """Handle received data, and pass frames to the listener."""
         if self._ended is not None:
             return
         self._heard = True

@@ -39,12 +39,12 @@ TASKS: Final = 3
 KEYS: Final = 5
 ROUND_S: Final = 20.0
 PAUSE_S: Final = 0.15
-"""Between two operations of a task: faults are to be found, not load."""
+"""The pause between a task's operations. The goal is to find faults, not to create load."""
 QUIET_S: Final = (2.0, 8.0)
 """Every third round begins without writes: some faults need a leader that has not written yet."""
 OPERATION_MS_MAX: Final = 5_000
 SILENCE_S_MAX: Final = 120.0
-"""A cluster that executes nothing for so long has not recovered from its faults."""
+"""A cluster that executes nothing for this long has not recovered from its faults."""
 GAP_MS_MIN: Final = 100
 """Shorter gaps between two acknowledged writes are no pause."""
 FAULTS_MAX: Final = 20
@@ -90,11 +90,11 @@ class Progress:
 
     @property
     def is_quiet(self) -> bool:
-        """True while nobody is to write."""
+        """True while writes are paused."""
         return time.monotonic() < self._quiet_until_s
 
     def rest(self, seconds: float) -> None:
-        """Let nobody write for so long."""
+        """Pause writes for the given time."""
         self._quiet_until_s = time.monotonic() + seconds
 
     def wrote(self) -> None:

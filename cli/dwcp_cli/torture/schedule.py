@@ -22,7 +22,7 @@ IN_A_ROW_MAX: Final = 3
 SHOWS_S: Final = 1.0
 """Answers that were under way still come after a fault: the pause may begin so much later."""
 RECENT_MAX: Final = 64
-"""A pause is looked for among so many of the latest faults."""
+"""A pause is attributed to at most this many recent faults."""
 
 
 class Hits(Enum):
@@ -114,7 +114,7 @@ class Tally:
         return self.recent[-1]
 
     def paused(self, pause_ms: int) -> None:
-        """No write was acknowledged for so long, until now: note it for the faults meanwhile.
+        """No write was acknowledged for this long, until now: note it for the faults meanwhile.
 
         They include those that began just before: answers on their way came after them.
         """

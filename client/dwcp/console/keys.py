@@ -1,4 +1,4 @@
-"""Browse, edit and watch keys, with the rights of whoever is signed in.
+"""Browse, edit and watch keys, with the rights of the signed-in user.
 
 Keys and values are bytes, and travel as base64 in JSON. An edit names the revision that its author
 saw, and is refused if somebody else has changed the key since.

@@ -20,7 +20,7 @@ from dwcp.wire.records import Member
 from dwcp.wire.status import StatusView
 
 LOOK_S: Final = 0.5
-"""Between two looks while somebody watches."""
+"""The polling interval while a browser is connected."""
 LOOK_S_ALONE: Final = 5.0
 EVENTS_MAX: Final = 200
 EPOCHS_MAX: Final = 10

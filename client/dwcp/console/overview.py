@@ -28,7 +28,7 @@ _Said = TypeVar("_Said", bound=Hashable)
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """The last look at a member: its last report, its age, and why there is no newer one."""
+    """The last observation of a member: its last report, its age, and why there is no newer one."""
 
     report: StatusView | None = None
     age_ms: int | None = None
@@ -149,7 +149,7 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
 
 
 def changes(before: Overview, after: Overview, at_ms: int) -> Iterable[Event]:
-    """What happened between two looks, in words."""
+    """What happened between two observations, in words."""
     old, new = before.agreed, after.agreed
     if new.epoch is not None and new.epoch != old.epoch:
         yield began(new.epoch, after.protocol, len(after.members), at_ms)
@@ -209,7 +209,7 @@ def _place(found: EvidenceSummary) -> tuple[str, int, int]:
 
 
 def _common(values: Iterable[_Said], needed: int) -> _Said | None:
-    """The value that so many gave, if any."""
+    """The value that enough members reported, if any."""
     found = Counter(values).most_common(1)
     return found[0][0] if found and found[0][1] >= needed else None
 

@@ -46,7 +46,7 @@ from dwcp.wire.decoders import json_decoder_of
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 BEAT_S: Final = 15.0
-"""A stream says something at least so often, so that a lost browser is noticed."""
+"""A stream sends at least this often, so that a disconnected browser is noticed."""
 UNAUTHENTICATED: Final = 16
 STATUS: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 409, 11: 409, 12: 501, 16: 401}
 """HTTP's status for gRPC codes; 503 for all others."""

@@ -37,7 +37,7 @@ class Doc:
 
     @property
     def heads(self) -> list[bytes]:
-        """Hashes of the operations that none follows: they name the version."""
+        """The hashes of the latest operations, which identify the version."""
         return self.document.heads
 
     @property
@@ -84,14 +84,14 @@ class Doc:
             settle(edit, conflict, value)
 
     async def follow_strategies(self, timeout_ms: int = FOLLOW_MS) -> bool:
-        """Show conflicts as is agreed now; False when that was not to be learned in time.
+        """Fetch and apply the agreed conflict strategies. False on a timeout.
 
-        It also happens by itself, now and then.
+        This also happens automatically from time to time.
         """
         return await self._owner.followed.follow(timeout_ms)
 
     async def told(self) -> dict[str, Any]:
-        """What one member tells of this document's conflicts: waiting, history, strategies."""
+        """One member's report on this document's conflicts: open ones, history, strategies."""
         return await self._owner.told(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
@@ -103,7 +103,7 @@ class Doc:
         await self._until(lambda: self.status == "safe", timeout_ms, "members hold every edit")
 
     async def changes(self) -> AsyncIterator[Change]:
-        """The version that is here, and every later one; several may come as one."""
+        """Yield the current version and later ones. Quick changes may be combined."""
         event = self._owner.listen(self.name)
         seen: tuple[bytes, ...] | None = None
         try:

@@ -8,10 +8,10 @@
     async for change in doc.changes():
         print(change.view)
 
-An edit is made here, durably when the client has a file for documents, and needs nobody; it is
-`local` until f+1 members have signed receipts, and sent again until then. Reading needs no trust:
-every operation carries its author's signature. What one member hides, the others show: `synced`
-waits until f+1 members show the same as is here.
+Edits are made locally, and are durable if the client has a document file. An edit is `local`, and
+is resent, until f+1 members have signed receipts. Members cannot forge edits, because each
+operation is signed by its author. Nor can one member hide edits: `synced` waits until f+1 members
+have the same version as the client.
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ CLAIM_AGAIN_TICKS: Final = 10
 FOLLOW_MS: Final = 2_000
 """The time limit for learning what is agreed. After it, the question is repeated later."""
 FOLLOW_S: Final = 60.0
-"""Between two looks at which strategies are agreed."""
+"""The interval between checks of the agreed strategies."""
 FOLLOW_AGAIN_S: Final = 2.0
 STRANDED_TICKS: Final = 30
-"""An edit that is local for so long may have been made below a frontier: look."""
+"""Check the frontier if an edit stays local this long: it may have been made below it."""
 
 
 class Documents:
@@ -141,7 +141,7 @@ class Documents:
         return await told(self._hooks, name, self._via)
 
     def close(self) -> None:
-        """Save what is not yet, and let go of the file."""
+        """Save any unsaved operations, and close the file."""
         for task in self._sending:
             task.cancel()
         if self._file is not None:
@@ -176,7 +176,7 @@ class Documents:
         return count
 
     def standing(self) -> str:
-        """Who is reached, in words."""
+        """Describe which members are connected."""
         up = sum(connection.up for connection in self._connections.values())
         said = f"{up} of {len(self._connections)} members connected"
         return f"{said}; refused: {dict(self.denied)}" if self.denied else said
@@ -214,7 +214,7 @@ class Documents:
     def rewritten(
         self, document: Document, gone: Sequence[Operation], made: list[Operation]
     ) -> None:
-        """A document was collected: keep it so, and send what was made again."""
+        """Save a document after garbage collection, and send its rebased edits."""
         name, outbox = document.name, self.outbox(document.name)
         lost = [operation.hash() for operation in gone]
         self._unsaved = [item for item in self._unsaved if item[0] != name]
@@ -228,13 +228,13 @@ class Documents:
         self._gossip(name)
 
     def listen(self, name: str) -> asyncio.Event:
-        """An event that is set whenever something becomes of the document."""
+        """An event that is set whenever the document's state changes."""
         event = asyncio.Event()
         self._listeners.setdefault(name, set()).add(event)
         return event
 
     def unlisten(self, name: str, event: asyncio.Event) -> None:
-        """Set it no more."""
+        """Stop setting this event."""
         self._listeners[name].discard(event)
 
     # --- inside --------------------------------------------------------------------------------
@@ -362,7 +362,7 @@ class Documents:
             self._hooks.heard_of(epoch)
 
     def _keep(self, name: str, applied: Sequence[bytes]) -> None:
-        """Have what came from others saved, and passed on to who lacks it."""
+        """Save received operations, and forward them to members that lack them."""
         if not applied:
             return
         document = self.store.document(name)

@@ -1,4 +1,4 @@
-"""Gets an agreed image from whoever has it, part by part (dwcp.crdt.image_transfer)."""
+"""Downloads an agreed image in parts, from any source (dwcp.crdt.image_transfer)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dwcp.crdt.image_transfer import ImageDownload, WrongImage
 from dwcp.wire.gossip import ImageAsk, ImagePart
 
 PART_S: Final = 5.0
-"""One part takes no longer, or another source is asked."""
+"""If one part takes longer than this, try another source."""
 
 
 class ImageFetcher:

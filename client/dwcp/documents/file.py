@@ -48,7 +48,7 @@ class DocumentFileError(Exception):
 
 
 class DocumentFileFull(DocumentFileError):  # noqa: N818 - a state that passes
-    """There is no room; nothing of this was written. Try again later."""
+    """The disk is full, and nothing was written. Try again later."""
 
 
 class DocumentFileBusy(DocumentFileError):  # noqa: N818 - a state that passes
@@ -184,7 +184,7 @@ class DocumentFile:
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in hashes])
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         self._db.close()
         os.close(self._lock)
 

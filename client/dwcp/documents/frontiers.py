@@ -1,4 +1,4 @@
-"""A client follows the frontiers that members agreed on, and makes its stranded edits again."""
+"""Follows the frontiers that members agreed on, and rebases the client's stranded edits."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class Owner(Protocol):
     def rewritten(
         self, document: Document, gone: Sequence[Operation], made: list[Operation]
     ) -> None:
-        """A document was collected: keep it so, and send what was made again."""
+        """Save a document after garbage collection, and send its rebased edits."""
         ...
 
 
 @dataclass(slots=True)
 class FrontierFollower:
-    """Of one client. `rebased` and `edits_lost`: what was made again, and what could not be."""
+    """Follows frontiers for one client. `rebased` and `edits_lost` count the outcomes."""
 
     owner: Owner
     hooks: Hooks
@@ -50,7 +50,7 @@ class FrontierFollower:
     edits_lost: int = field(default=0)
 
     async def follow(self, name: str, timeout_ms: int) -> bool:
-        """Stand where the cluster stands; False when that was not to be learned, or had, now."""
+        """Catch up with the agreed frontier. False if it is unavailable now."""
         try:
             frontier = await self.hooks.frontier(name, timeout_ms=timeout_ms)
         except errors.DWCPError:

@@ -1,4 +1,4 @@
-"""What became of a document's conflicts, as one member tells it: no more than its word."""
+"""Fetches a document's conflict history from one member. The answer is not verified."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ANSWER_S: Final = 5.0
 
 
 async def told(hooks: Hooks, document: str, via: Collection[str] | None) -> dict[str, Any]:
-    """What waits for people, the history, and how strategies do, of one document.
+    """Open conflicts, history and strategy statistics of one document.
 
     The first member that answers is taken. Raises TimedOut when none does.
     """
@@ -29,7 +29,7 @@ async def told(hooks: Hooks, document: str, via: Collection[str] | None) -> dict
     token = sign_read_token(hooks.genesis.hash(), document, expires_ms, hooks.signer)
 
     async def ask(http: aiohttp.ClientSession, peer: Member) -> dict[str, Any] | str:
-        """What a member tells, or why it does not."""
+        """A member's answer, or the reason why it gave none."""
         url = f"{peer.client}/dwcp/v1/docs/conflicts/{quote(document)}"
         try:
             async with http.get(

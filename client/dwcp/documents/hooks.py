@@ -26,7 +26,7 @@ class AskSettings(Protocol):
 
 
 class AskFrontier(Protocol):
-    """Asks below which a document is forgotten. Raises DWCPError."""
+    """Fetches a document's agreed frontier. Raises DWCPError."""
 
     def __call__(
         self, document: str, *, timeout_ms: int | None = None

@@ -1,9 +1,9 @@
 """Whether an edit of a document goes through the log, and how long that may take. Sans-IO.
 
-Hybrid's own way, and Datacenter's when its log is in trouble: the log first, with a deadline that
-follows how long it has taken lately; what it does not confirm by then is gossiped, and what comes
-after is gossiped at once, until a time that doubles has passed and the log is tried again. An edit
-may come by both ways; it counts once.
+Hybrid mode uses this, and so does Datacenter mode when its log has problems. An edit goes to the
+log first, with a deadline based on recent latency. If it misses the deadline, it and later edits
+are gossiped, and the log is retried with exponential backoff. An edit that arrives both ways counts
+once.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 DEADLINE_MS_MIN: Final = 100
 DEADLINE_MS_MAX: Final = 1_000
 TIMES: Final = 4
-"""Of the usual time: so long the log may take."""
+"""The deadline, as a multiple of the log's usual latency."""
 SHARE: Final = 8
 """The newest time counts an eighth, as TCP's round trips do (RFC 6298)."""
 AGAIN_MS_MIN: Final = 1_000
@@ -23,7 +23,7 @@ AGAIN_MS_MAX: Final = 30_000
 
 @dataclass(slots=True)
 class LogWay:
-    """What is known of the log as a way. Times are milliseconds of the caller's clock."""
+    """Tracks the log's latency and failures. Times are milliseconds of the caller's clock."""
 
     usual_ms: float = DEADLINE_MS_MAX / TIMES
     missed_in_a_row: int = 0

@@ -24,7 +24,7 @@ ITEMS_PER_STEP: Final = 1_024
 
 
 class ResolverError(ValueError):
-    """A resolver can not be used; the message says what to do."""
+    """A resolver cannot be used; the message says what to do."""
 
 
 def load_resolvers(found: Sequence[EntryPoint] | None = None) -> dict[str, Custom]:
@@ -111,7 +111,7 @@ class _Steps:
             raise _StepsExceeded
 
     def items(self, value: Any) -> int:
-        """How much a value holds; one that stands in it twice counts twice, and is asked once."""
+        """The size of a value. A repeated part counts twice, but is measured once."""
         if isinstance(value, str | bytes):
             return len(value)
         if not isinstance(value, list | dict):
@@ -120,7 +120,7 @@ class _Steps:
         if known is None:
             parts = value if isinstance(value, list) else (*value, *value.values())
             known = value, 1 + sum(map(self.items, parts))
-            self._known[id(value)] = known  # with the value, whose id so stays its own
+            self._known[id(value)] = known  # keep the value, so its id is not reused
         return known[1]
 
 

@@ -1,4 +1,4 @@
-"""The agreed choice of strategies, made into what shows conflicts here.
+"""Builds the local conflict strategies from the agreed rules.
 
 A resolver that is not installed here, or an expression that does not compile, is no reason to show
 nothing: such a conflict shows its last writer and counts as failed, with the reason in `problems`.
@@ -105,7 +105,7 @@ class Followed:
         self._clients: tuple[ClientIdentity, ...] = hooks.checker.records.current.clients
 
     async def follow(self, timeout_ms: int) -> bool:
-        """Show conflicts as is agreed now; False, and as before, without an answer in time."""
+        """Fetch and apply the agreed strategies. On a timeout, keep the old ones; return False."""
         try:
             rules = (await self._hooks.settings(timeout_ms=timeout_ms)).rules
         except errors.DWCPError:

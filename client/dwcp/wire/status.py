@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from dwcp.wire.records import Mode, Protocol
 
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
-"""Why a member can not be counted on: proven to have lied; never heard of; silent for seconds;
+"""Why a member cannot be counted on: proven to have lied; never heard of; silent for seconds;
 it says that it signs nothing; it is in an epoch that is over; more than a checkpoint behind."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 
@@ -40,13 +40,13 @@ class EvidenceView(Struct, frozen=True, rename="camel"):
 class PeerView(Struct, frozen=True, rename="camel"):
     """Another replica, as this one sees it.
 
-    `role`: whether it is a member of the present record, a learner that an order of the admin
-    named, or a former member. `connected`: our connection to it stands. `last_contact_ms`:
+    `role`: whether it is a member of the current record, a learner that an order of the admin
+    named, or a former member. `connected`: our connection to it is open. `last_contact_ms`:
     milliseconds since its last frame, null when there was none. `final_index`, `view` and `epoch`:
     what it said last, a hint. The link to it as it was measured, null where it is not known: round
     trip and jitter in microseconds, the share of segments sent again, bits per second. `lag`: the
-    entries that are final here and, as it says, not there. `suspicion`: why it can not be counted
-    on now, null while nothing speaks against it.
+    entries that are final here and, as it says, not there. `suspicion`: why it cannot be counted
+    on now, null if it is not suspected.
     """
 
     name: str
@@ -110,14 +110,14 @@ class ModesView(Struct, frozen=True, rename="camel"):
 
 
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
-    """Where a replica stands; fields that need a genesis are null while there is none.
+    """A replica's status; fields that need a genesis are null while there is none.
 
     `started_at` is UTC in RFC 3339; hashes are hexadecimal. `record` is the hash of the epoch
     record in force and `members` are its members, in the order of their numbers; `id` is this
     replica's number there. `settled`: a quorum of the members holds the start of the epoch.
-    `disk_free_bytes`: room on the disk that holds its directory.
-    `healthy`: this replica has committed recently, or is idle and able to; else `illness` says what
-    keeps it from that. `commit_age_ms`: milliseconds since an entry became final in this life.
+    `disk_free_bytes`: free space on the disk that holds its directory. `healthy`: this replica has
+    committed recently, or is idle and able to; else `illness` says what keeps it from that.
+    `commit_age_ms`: milliseconds since an entry became final since the process started.
     """
 
     cluster: str = ""
