@@ -107,7 +107,7 @@ class Gateway(Model):
 
 
 def access_problem(clients: Sequence[str], access: Sequence[ClientAccess] | None) -> str | None:
-    """Why spec.access does not do, or None."""
+    """Why spec.access is invalid, or None."""
     entries = {entry.client: entry for entry in access or ()}
     if len(entries) < len(access or ()):
         return TWICE
@@ -121,7 +121,7 @@ def access_problem(clients: Sequence[str], access: Sequence[ClientAccess] | None
 def gateway_problem(
     clients: Sequence[str], access: Sequence[ClientAccess] | None, gateway: Gateway | None
 ) -> str | None:
-    """Why spec.gateway does not do, beginning with the field, or None."""
+    """Why spec.gateway is invalid, beginning with the field, or None."""
     if gateway is None:
         return None
     if gateway.client is not None and gateway.client not in clients:

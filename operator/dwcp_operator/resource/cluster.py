@@ -469,7 +469,7 @@ class DWCPCluster(Model):
 
     @property
     def paused(self) -> bool:
-        """True while the operator is to look and do nothing; in doubt it does nothing."""
+        """True while the operator must only observe. An unclear value counts as paused."""
         return self.metadata.annotations.get(PAUSED_ANNOTATION, "false") not in ("false", "")
 
     @property

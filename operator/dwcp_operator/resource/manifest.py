@@ -38,7 +38,7 @@ class Problem:
 
 
 class ManifestError(Exception):
-    """A manifest that does not do; `problems` holds a sentence for each thing that is wrong."""
+    """A manifest that is invalid; `problems` holds a sentence for each thing that is wrong."""
 
     def __init__(self, source: str, problems: tuple[Problem, ...]) -> None:
         self.source = source

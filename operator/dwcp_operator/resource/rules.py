@@ -69,7 +69,7 @@ def first_mode(mode: str, trust: str) -> str:
 
 
 def replicas_problem(replicas: int, trust: str = "Byzantine") -> str | None:
-    """Why this many replicas do not do under this trust, or None."""
+    """Why this number of replicas is invalid under this trust, or None."""
     if trust == "Crash":
         return None if replicas in REPLICAS_TRUSTING else REPLICAS_CRASH
     if replicas > REPLICAS_MAX:
@@ -98,7 +98,7 @@ def duration_ms(text: str) -> int:
 
 
 def request_timeout_problem(text: str) -> str | None:
-    """Why this request timeout does not do, or None."""
+    """Why this request timeout is invalid, or None."""
     duration_ms = parse_duration_ms(text)
     if duration_ms is None:
         return "is not a duration: write seconds or milliseconds, such as 2s or 500ms"
@@ -108,14 +108,14 @@ def request_timeout_problem(text: str) -> str | None:
 
 
 def size_problem(text: str) -> str | None:
-    """Why this volume size does not do, or None."""
+    """Why this volume size is invalid, or None."""
     if re.fullmatch(SIZE_PATTERN, text) is None:
         return "is not a volume size: write a whole number and its unit, such as 1Gi or 500Mi"
     return None
 
 
 def step_deadline_problem(text: str) -> str | None:
-    """Why this deadline of a rolling change's step does not do, or None."""
+    """Why this deadline of a rolling change's step is invalid, or None."""
     duration_ms = parse_duration_ms(text)
     if duration_ms is None:
         return "is not a duration: write seconds, such as 300s"
@@ -125,7 +125,7 @@ def step_deadline_problem(text: str) -> str | None:
 
 
 def settle_time_problem(text: str) -> str | None:
-    """Why this pause between a rolling change's steps does not do, or None."""
+    """Why this pause between a rolling change's steps is invalid, or None."""
     duration_ms = parse_duration_ms(text)
     if duration_ms is None:
         return "is not a duration: write seconds, such as 10s"
@@ -133,7 +133,7 @@ def settle_time_problem(text: str) -> str | None:
 
 
 def replace_after_problem(text: str) -> str | None:
-    """Why a failing member can not be replaced after this time, or None."""
+    """Why a failing member cannot be replaced after this time, or None."""
     duration_ms = parse_duration_ms(text)
     if duration_ms is None:
         return "is not a duration: write seconds, such as 1800s, or 0s for never"
@@ -143,14 +143,14 @@ def replace_after_problem(text: str) -> str | None:
 
 
 def time_problem(text: str) -> str | None:
-    """Why this time of day does not do, or None."""
+    """Why this time of day is invalid, or None."""
     if re.fullmatch(TIME_PATTERN, text) is None:
         return "is not a time of day: write hours and minutes in UTC, such as 02:00"
     return None
 
 
 def backup_period_problem(text: str) -> str | None:
-    """Why this time between backups does not do, or None."""
+    """Why this time between backups is invalid, or None."""
     duration_ms = parse_duration_ms(text)
     if duration_ms is None or duration_ms < BACKUP_PERIOD_MS_MIN:
         return "is not a valid time between backups: use 60s or more"
@@ -165,7 +165,7 @@ def file_problem(path: str) -> str | None:
 
 
 def quantity_problem(text: str) -> str | None:
-    """Why this amount of a compute resource does not do, or None."""
+    """Why this amount of a compute resource is invalid, or None."""
     if re.fullmatch(QUANTITY_PATTERN, text) is None:
         return "is not a quantity: write a number and its unit, such as 500m or 512Mi"
     return None
@@ -173,13 +173,13 @@ def quantity_problem(text: str) -> str | None:
 
 @lru_cache(maxsize=256)
 def size_bytes(text: str) -> int | None:
-    """Bytes of a volume size, such as 1Gi; None for what is none."""
+    """Bytes of a volume size, such as 1Gi; None if it is malformed."""
     found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)(|[kMGTPE]|[KMGTPE]i)", text)
     return None if found is None else int(Fraction(found[1]) * _UNITS[found[2]])
 
 
 def name_problem(name: str) -> str | None:
-    """Why this cluster name does not do, or None."""
+    """Why this cluster name is invalid, or None."""
     if len(name) > NAME_LENGTH_MAX:
         return (
             f"has {len(name)} characters: use at most {NAME_LENGTH_MAX}, "
