@@ -145,9 +145,9 @@ class PeerLink:
         other redial forever.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
-            self.dial_anew()
+            self.redial()
 
-    def dial_anew(self) -> None:
+    def redial(self) -> None:
         """Drop the connection, if there is one, and redial immediately."""
         self._hurry.set()
 
@@ -314,17 +314,17 @@ class PeerDialer:
             if place not in self._tasks:
                 self._tasks[place] = self._group.create_task(link.run())
 
-    def dial_anew(self) -> None:
+    def redial(self) -> None:
         """Reconnect to all peers, because our key has changed."""
         for link in self._links.values():
-            link.dial_anew()
+            link.redial()
 
     def cut(self, names: Collection[str]) -> None:
         """Simulate a network partition from these peers, for tests."""
         for link in self._links.values():
             was, link.cut = link.cut, link.name in names
             if link.cut != was:
-                link.dial_anew()
+                link.redial()
 
     def send(self, to: int | None, message: PeerMessage) -> None:
         """Queue a message for one peer, or with None for all dialed peers."""

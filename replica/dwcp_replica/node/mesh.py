@@ -105,7 +105,7 @@ class Mesh:
             self._documents.lost(number)
         self._follow()
         if signer.public_key != before:
-            self.dialer.dial_anew()
+            self.dialer.redial()
 
     def settle(self) -> None:
         """A quorum has the epoch's start. Stop dialing former members, and disconnect them."""
