@@ -78,7 +78,7 @@ class Load:
                 finally:
                     stop.set()
         except BaseExceptionGroup as group_error:
-            # What failed first is what is told; the others are what it dragged along.
+            # Report the first failure. The others follow from it.
             raise group_error.exceptions[0] from None
 
     async def _write(self, stop: asyncio.Event) -> None:
@@ -184,7 +184,7 @@ class Cluster:
         """Signal a member; returns the process id it had."""
         pid = (await self.member(name))["pid"]
         if pid is None:
-            raise DemoFailedError(f"{name} does not run, it can not be stopped")
+            raise DemoFailedError(f"{name} is not running, so it cannot be stopped")
         os.kill(pid, number)
         return int(pid)
 

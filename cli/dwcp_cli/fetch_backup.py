@@ -32,11 +32,11 @@ _SHORT: Final = aiohttp.ClientTimeout(total=1.0)
 
 
 class NotTakenError(Exception):
-    """A member gave no backup, or none that holds; says why."""
+    """A member sent no backup, or an invalid one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class VerifiedBackup:
     """A backup that was checked. `revision` is that of the keys, `records` of the state."""
 
     path: Path
@@ -65,7 +65,7 @@ def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
     return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 
 
-def check(path: Path, genesis: bytes) -> Taken:
+def check(path: Path, genesis: bytes) -> VerifiedBackup:
     """Check a whole backup of the cluster whose genesis has this hash.
 
     Raises NotTakenError with what is wrong.
@@ -80,14 +80,14 @@ def check(path: Path, genesis: bytes) -> Taken:
     except (BackupFaultError, BackupDamagedError) as error:
         raise NotTakenError(f"{path} does not hold: {error}") from None
     except OSError as error:
-        raise NotTakenError(f"{path} can not be read: {error.strerror}") from None
+        raise NotTakenError(f"{path} cannot be read: {error.strerror}") from None
     assert found.origin is not None, "a whole backup was read"
     if found.origin.genesis != genesis:
         raise NotTakenError(
             f"{path} is of the cluster with genesis {found.origin.genesis.hex()}, "
             f"not of {genesis.hex()}"
         )
-    return Taken(path, found.origin, found.revision, found.count, size_bytes)
+    return VerifiedBackup(path, found.origin, found.revision, found.count, size_bytes)
 
 
 async def take(
@@ -97,7 +97,7 @@ async def take(
     permit: bytes,
     path: Path,
     trust: Trust = pinned,
-) -> Taken:
+) -> VerifiedBackup:
     """Take a backup from one member into a file, checked and synced. Raises NotTakenError."""
     making = path.with_name(path.name + ".tmp")
     try:
@@ -105,10 +105,10 @@ async def take(
         taken = check(making, genesis.hash())
         making.replace(path)
     except OSError as error:
-        raise NotTakenError(f"{path} can not be written: {error.strerror}") from None
+        raise NotTakenError(f"{path} cannot be written: {error.strerror}") from None
     finally:
         making.unlink(missing_ok=True)
-    return Taken(path, taken.origin, taken.revision, taken.records, taken.size_bytes)
+    return VerifiedBackup(path, taken.origin, taken.revision, taken.records, taken.size_bytes)
 
 
 async def _download(
@@ -134,7 +134,7 @@ async def _download(
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
 ) -> list[Member]:
-    """Whom to ask for a backup: the first to answer comes first, and who is silent last."""
+    """The members to ask for a backup, fastest first and silent ones last."""
     named = {m.name: m for m in (*chain.current.members, *chain.genesis.members)}
 
     async def ask(member: Member) -> Member | None:

@@ -1,9 +1,9 @@
-"""`dwcp recover`: a cluster that lost its quorum for good begins anew from what is left.
+"""`dwcp recover`: create a new cluster from the survivors of a permanently lost quorum.
 
-epochs.md has no rule by which fewer than a quorum could decide the next epoch, and there can be
-none: whoever is away may have decided otherwise. So the old chain of records ends. The survivor
-that can prove most gives a backup; a new cluster begins from it, whose genesis names the old
-chain's last record, the entry, and what may be lost, in words that the admin's key signs.
+Fewer than a quorum cannot decide the next epoch (epochs.md), because the missing members may have
+decided otherwise. The old chain of records therefore ends. A new cluster starts from the newest
+backup that a survivor can prove. Its genesis, signed by the admin, names the old chain's last
+record, the last entry, and what may be lost.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ _directory = click.Path(path_type=Path, file_okay=False)
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """What survivors show: who they are, and the backup that goes furthest."""
+    """The surviving members, and the newest of their backups."""
 
     members: tuple[str, ...]
     gone: tuple[str, ...]
-    best: fetch_backup.Taken
+    best: fetch_backup.VerifiedBackup
 
     def loss(self) -> str:
         """What may be lost, in one sentence."""
@@ -67,16 +67,16 @@ class Left:
     type=_directory,
     required=True,
     metavar="DIR",
-    help="A new directory, for the cluster that goes on.",
+    help="A new directory, for the recovered cluster.",
 )
 @click.option(
     "--lose-above",
     type=click.IntRange(min=0),
     metavar="INDEX",
-    help="Confirm that what stands above this entry may be lost.",
+    help="Accept that entries after this index may be lost.",
 )
 def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
-    """Begin anew from what survivors can prove, when a quorum is lost for good.
+    """Recover a cluster that has permanently lost its quorum, from the surviving members.
 
     Without --lose-above it only says what would be lost. It prepares the new directory, with the
     same keys; `dwcp up` starts it. Members that are lost must never come back.
@@ -114,12 +114,12 @@ async def _survivors(
     Raises NotTakenError, also when a quorum answers.
     """
     permit = fetch_backup.make_permit(genesis, admin)
-    best: fetch_backup.Taken | None = None
+    best: fetch_backup.VerifiedBackup | None = None
     said, present = [], []
     async with aiohttp.ClientSession() as http:
         chain = await follow(http, genesis, known)
 
-        async def take(member: Member) -> tuple[str, fetch_backup.Taken | str]:
+        async def take(member: Member) -> tuple[str, fetch_backup.VerifiedBackup | str]:
             path = directory / f"{member.name}{fetch_backup.SUFFIX}"
             try:
                 return member.name, await fetch_backup.take(http, genesis, member, permit, path)
@@ -135,14 +135,16 @@ async def _survivors(
                     present.append(name)
                     best = _further(best, taken)
     if best is None:
-        raise fetch_backup.NotTakenError("no survivor gave a backup that holds: " + "; ".join(said))
+        raise fetch_backup.NotTakenError("no survivor sent a valid backup: " + "; ".join(said))
     _refuse_quorum(chain, present, best)
     gone = tuple(m.name for m in chain.current.members if m.name not in present)
     return Left(tuple(present), gone, best)
 
 
-def _further(best: fetch_backup.Taken | None, taken: fetch_backup.Taken) -> fetch_backup.Taken:
-    """The one of two that goes further; the other's file is removed."""
+def _further(
+    best: fetch_backup.VerifiedBackup | None, taken: fetch_backup.VerifiedBackup
+) -> fetch_backup.VerifiedBackup:
+    """Return the newer of two backups, and delete the other one's file."""
     if best is None:
         return taken
     better, worse = (taken, best) if taken.origin.index > best.origin.index else (best, taken)
@@ -150,7 +152,9 @@ def _further(best: fetch_backup.Taken | None, taken: fetch_backup.Taken) -> fetc
     return better
 
 
-def _refuse_quorum(chain: RecordChain, present: list[str], best: fetch_backup.Taken) -> None:
+def _refuse_quorum(
+    chain: RecordChain, present: list[str], best: fetch_backup.VerifiedBackup
+) -> None:
     record = chain.current
     n = len(record.members)
     if len(present) >= quorum(n, record.trust):
@@ -162,7 +166,7 @@ def _refuse_quorum(chain: RecordChain, present: list[str], best: fetch_backup.Ta
 
 
 def _prepare(data_dir: Path, new_dir: Path, left: Left) -> None:
-    """Keys, backup and manifest of the cluster that goes on."""
+    """Keys, backup and manifest of the recovered cluster."""
     for name in _KEYS:
         source = data_dir / name
         if source.is_dir():

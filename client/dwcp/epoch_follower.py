@@ -33,8 +33,8 @@ def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
     )
 
 
-class Questions:
-    """Whom to ask for records: every member that owes no answer. Pure; simulated clients use it."""
+class RecordRequests:
+    """Picks the members to ask for records: those with no pending request. No I/O."""
 
     def __init__(self, checker: ReplyChecker) -> None:
         self._checker = checker
@@ -52,7 +52,7 @@ class Questions:
 
 
 class EpochFollower:
-    """Asks members for records of which it has heard, or that could say why they turn it away.
+    """Fetches records when a newer epoch is mentioned, or when members refuse this client.
 
     `ask` fetches what a member shows after an epoch, `learn` takes it.
     """
@@ -68,10 +68,10 @@ class EpochFollower:
         self._learn = learn
         self._doubts = False
         self._wake = asyncio.Event()
-        self._questions = Questions(checker)
+        self._questions = RecordRequests(checker)
 
     def heard_of(self, epoch: int) -> None:
-        """Somebody spoke of an epoch that may be new."""
+        """A member mentioned an epoch that may be new."""
         self._checker.unknown_epoch = max(self._checker.unknown_epoch, epoch)
         self.look()
 

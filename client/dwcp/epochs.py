@@ -1,10 +1,10 @@
 """The chain of epoch records: who the members are now, proven without trust in any replica.
 
-Each record is decided by a quorum of the members of the one before, so whoever knows one record
-for certain can check all that follow (epochs.md, Changing members). Old keys are the danger: a
-removed member's key, stolen later, can sign another future for its old epoch. Whoever was away
-therefore starts from a fresh anchor, the hash of the current record, signed by the admin key;
-from genesis alone the chain proves only that no quorum of old keys was stolen.
+Each record is decided by a quorum of the members of the one before, so anyone who trusts one record
+can check all that follow (epochs.md, Changing members). Old keys are the danger: a removed member's
+key, stolen later, can sign another future for its old epoch. A client that was offline therefore
+starts from a fresh anchor, the hash of the current record, signed by the admin key; from genesis
+alone the chain proves only that no quorum of old keys was stolen.
 
 Pure: no clock, no randomness, no I/O.
 """
@@ -80,7 +80,7 @@ def successor_fault(
     if record.epoch != previous.epoch + 1 or record.previous != previous.hash():
         return f"record {record.epoch} does not follow record {previous.epoch}"
     if (record.cluster_id, record.admin) != (genesis.cluster_id, genesis.admin):
-        return f"record {record.epoch} is of another cluster"
+        return f"record {record.epoch} belongs to another cluster"
     if record.start_index < previous.start_index or record.leader >= len(record.members):
         return f"record {record.epoch} contradicts itself"
     if any(m >= len(record.members) for m in record.barred) or record.leader in record.barred:
@@ -91,7 +91,7 @@ def successor_fault(
     members = previous.members
     voters = [vote.member for vote in certified.votes]
     if len(set(voters)) != len(voters) or any(voter >= len(members) for voter in voters):
-        return f"record {record.epoch} has votes of strangers, or one member's twice"
+        return f"record {record.epoch} has votes of non-members, or duplicate votes"
     if len(voters) < quorum(len(members), previous.trust):
         return f"record {record.epoch} has {len(voters)} votes, fewer than a quorum"
     for vote in certified.votes:
@@ -125,7 +125,7 @@ class RecordChain:
         return self._records[epoch] if 0 <= epoch < len(self._records) else None
 
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Take the records that follow; why the first bad one does not hold, or None.
+        """Add the following records. Returns why the first invalid one fails, or None.
 
         Records that are known already are passed over.
         """

@@ -47,11 +47,11 @@ from dwcp.reply_checker import (
     ANSWER_DROPPED,
     Answer,
     Collector,
-    History,
     Lie,
     Rejection,
     ReplicaMessage,
     ReplyChecker,
+    SettledRequests,
     results_of,
 )
 from dwcp.request_pacer import RequestPacer
@@ -124,7 +124,7 @@ class SessionCore:
         self._pacer = RequestPacer(self.limits.apart_ms)
         self._asked = -1
         """The primary that got the newest envelope first."""
-        self._history = History()
+        self._history = SettledRequests()
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
 
@@ -234,14 +234,14 @@ class SessionCore:
         self._out.send.extend((member, envelope) for member in sorted(self._connected))
 
     def connected(self, member: int) -> None:
-        """A member can be sent to: it gets what went to all, and what went to nobody."""
+        """A member has connected. Send it the broadcast requests, and those not yet sent."""
         self._connected.add(member)
         for item in self._in_flight.values():
             if item.broadcast or not item.sent_to:
                 self._send_to(item, (member,))
 
     def disconnected(self, member: int, now_ms: int) -> None:
-        """A member can not be sent to: what went only to it goes to all others."""
+        """A member has disconnected. Send the requests that went only to it to all others."""
         self._connected.discard(member)
         if self.reads is not None:
             self.reads.disconnected(member)

@@ -9,8 +9,8 @@ from dwcp.outcomes import Progress
 from dwcp.wire.records import Member
 
 
-class Reach(Protocol):
-    """A connection to a member, as far as it is told of here."""
+class ConnectionState(Protocol):
+    """The state of a connection to a member, as needed for the message."""
 
     member: int
     up: bool
@@ -18,9 +18,12 @@ class Reach(Protocol):
 
 
 def what_is_missing(
-    names: Sequence[Member], progress: Progress, connections: Iterable[Reach], deadline_ms: int
+    names: Sequence[Member],
+    progress: Progress,
+    connections: Iterable[ConnectionState],
+    deadline_ms: int,
 ) -> str:
-    """How far a request has come, in words; members are told by name."""
+    """Describe a request's progress, with the names of the members."""
     parts = [f"no answer within {deadline_ms / 1000:g} s"]
     if progress.sent:
         parts.append(f"{progress.matching} of the {progress.needed} matching replies needed")

@@ -16,7 +16,7 @@ from dwcp_operator.kube.operator import Options, run
 from dwcp_operator.kube.platform import Settings
 
 EXIT_REFUSED = 78
-"""The arguments can not be used (sysexits EX_CONFIG)."""
+"""The arguments cannot be used (sysexits EX_CONFIG)."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -25,7 +25,7 @@ EXIT_REFUSED = 78
     "--image-pull-policy",
     envvar="DWCP_IMAGE_PULL_POLICY",
     type=click.Choice(["Always", "IfNotPresent", "Never"]),
-    help="Pull policy of members; Kubernetes decides when absent.",
+    help="Pull policy of members; by default Kubernetes decides.",
 )
 @click.option(
     "--namespaces",
@@ -38,16 +38,22 @@ EXIT_REFUSED = 78
     envvar="DWCP_VOLUME_ACCESS_MODE",
     type=click.Choice(get_args(AccessMode)),
     default="ReadWriteOnce",
-    help="Access mode of new volumes; ReadWriteOncePod where the driver has it.",
+    help="Access mode of new volumes; ReadWriteOncePod if the driver supports it.",
 )
 @click.option("--identity", envvar="DWCP_IDENTITY", required=True, help="Names this process.")
 @click.option("--lease-namespace", envvar="DWCP_LEASE_NAMESPACE", required=True)
 @click.option("--http-host", envvar="DWCP_HTTP_HOST", default="0.0.0.0")  # noqa: S104 - probes
 @click.option("--http-port", envvar="DWCP_HTTP_PORT", default=8080)
 def _command(
-    image: str, image_pull_policy: str | None, namespaces: str, volume_access_mode: AccessMode,
-    identity: str, lease_namespace: str, http_host: str, http_port: int,
-) -> int:  # fmt: skip
+    image: str,
+    image_pull_policy: str | None,
+    namespaces: str,
+    volume_access_mode: AccessMode,
+    identity: str,
+    lease_namespace: str,
+    http_host: str,
+    http_port: int,
+) -> int:
     """Run the operator of DWCP clusters on Kubernetes."""
     logs.configure()
     options = Options(

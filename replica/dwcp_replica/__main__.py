@@ -26,7 +26,7 @@ from dwcp_replica.node.config import (
     NodeConfig,
 )
 from dwcp_replica.node.hooks import HookMaker
-from dwcp_replica.node.log import LogFormat, configure
+from dwcp_replica.node.json_log import LogFormat, configure
 from dwcp_replica.node.machines import MachineNameError, load_machine
 from dwcp_replica.node.process import ReplicaProcess
 
@@ -124,29 +124,41 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--token-file",
     type=_FILE,
-    help="One-time token that ties this member to whoever started it.",
+    help="One-time token that ties this member to its operator.",
 )
 @click.option("--client-tls", is_flag=True, help="TLS for clients, with the member's certificate.")
 @click.option("--client-tls-certificate", type=_FILE, help="Another certificate, PEM.")
 @click.option("--client-tls-key", type=_FILE, help="The key of that certificate, PEM.")
 @click.option("--log-format", type=click.Choice(get_args(LogFormat)), default="json")
-@click.option("--machine", help="MODULE:CLASS of a state machine of one's own.")
+@click.option("--machine", help="MODULE:CLASS of a custom state machine.")
 @click.option(
     "--log-bytes",
     type=click.IntRange(min=1),
     default=LOG_BYTES_MIN,
-    help="Log kept before a snapshot is made and it is cut.",
+    help="Log size that triggers a snapshot and truncation.",
 )
-@click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to begin from.")
+@click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to restore.")
 @click.option("--features", default=",".join(sorted(USUAL)), help="Parts of mode detection.")
 @click.option("--test-strategy", hidden=True)
 def _command(
-    data: Path, name: str, cluster: str, namespace: str, client_listen: Address,
-    peer_listen: Address, token_file: Path | None, log_format: LogFormat,
-    machine: str | None, log_bytes: int, restore: str | None, test_strategy: str | None,
-    features: str, client_tls_certificate: Path | None, client_tls_key: Path | None, *,
+    data: Path,
+    name: str,
+    cluster: str,
+    namespace: str,
+    client_listen: Address,
+    peer_listen: Address,
+    token_file: Path | None,
+    log_format: LogFormat,
+    machine: str | None,
+    log_bytes: int,
+    restore: str | None,
+    test_strategy: str | None,
+    features: str,
+    client_tls_certificate: Path | None,
+    client_tls_key: Path | None,
+    *,
     client_tls: bool,
-) -> int:  # fmt: skip
+) -> int:
     """Run one replica of a DWCP cluster."""
     config = NodeConfig(
         data=data,

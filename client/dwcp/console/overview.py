@@ -28,7 +28,7 @@ _Said = TypeVar("_Said", bound=Hashable)
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """The last look at a member: its last report, its age, and why there is no newer one."""
+    """The last observation of a member: its last report, its age, and why there is no newer one."""
 
     report: StatusView | None = None
     age_ms: int | None = None
@@ -149,7 +149,7 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
 
 
 def changes(before: Overview, after: Overview, at_ms: int) -> Iterable[Event]:
-    """What happened between two looks, in words."""
+    """What happened between two observations, in words."""
     old, new = before.agreed, after.agreed
     if new.epoch is not None and new.epoch != old.epoch:
         yield began(new.epoch, after.protocol, len(after.members), at_ms)
@@ -179,9 +179,13 @@ def known(before: Overview | None, after: Overview) -> Overview:
     old, new = before.agreed, after.agreed
     led = new if new.leader is not None else old
     agreed = msgspec.structs.replace(
-        new, epoch=new.epoch or old.epoch, view=led.view, leader=led.leader,
-        mode=new.mode or old.mode, revision=new.revision or old.revision,
-    )  # fmt: skip
+        new,
+        epoch=new.epoch or old.epoch,
+        view=led.view,
+        leader=led.leader,
+        mode=new.mode or old.mode,
+        revision=new.revision or old.revision,
+    )
     return msgspec.structs.replace(after, agreed=agreed)
 
 
@@ -205,7 +209,7 @@ def _place(found: EvidenceSummary) -> tuple[str, int, int]:
 
 
 def _common(values: Iterable[_Said], needed: int) -> _Said | None:
-    """The value that so many gave, if any."""
+    """The value that enough members reported, if any."""
     found = Counter(values).most_common(1)
     return found[0][0] if found and found[0][1] >= needed else None
 
@@ -217,9 +221,13 @@ def _row(
     if report is None or sight.problem is not None:
         reason = sight.problem or "not asked yet"
         return MemberRow(
-            name=name, address=address, state="down", reason=reason, role="",
+            name=name,
+            address=address,
+            state="down",
+            reason=reason,
+            role="",
             last_contact_ms=sight.age_ms,
-        )  # fmt: skip
+        )
     peers = [peer for other in reports for peer in other.peers if peer.name == name]
     suspicions = Counter(peer.suspicion for peer in peers if peer.suspicion is not None)
     return MemberRow(

@@ -9,8 +9,8 @@ from typing import Final
 
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
+from dwcp_operator.kube.credentials import given_secret
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.keys import given_secret
 from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Subject
@@ -25,7 +25,7 @@ NEEDED: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
 class Part(StrEnum):
-    """What gateways are made of, in the order in which it is created."""
+    """The parts of the gateways, in order of creation."""
 
     AUTHORITY = "Authority"
     CERTIFICATES = "Certificates"
@@ -35,7 +35,7 @@ class Part(StrEnum):
 
 
 def places(subject: Subject, part: Part) -> tuple[tuple[Kind, str], ...]:
-    """The objects that a part is."""
+    """The objects of a part."""
     name = subject.gateway_name
     match part:
         case Part.AUTHORITY:
@@ -77,9 +77,12 @@ class Gateways:
     """Keeps one cluster's gateways; `now` is the time by which certificates are renewed."""
 
     def __init__(
-        self, writer: Writer, events: Events, settings: PodSettings,
+        self,
+        writer: Writer,
+        events: Events,
+        settings: PodSettings,
         now: Callable[[], datetime] = utc,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._writer = writer
         self._events = events
         self._settings = settings
@@ -87,7 +90,7 @@ class Gateways:
         self._by: Authority | None = None
 
     def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[None]]:
-        """What is due; each may raise ActionError.
+        """The pending actions. Each may raise ActionError.
 
         Parts are removed in reverse order. Before the genesis is published none is created: a
         gateway could only wait.
@@ -147,10 +150,10 @@ class Gateways:
         if new is not old:
             name = subject.gateway_secret("ca")
             await self._writer.ensure(snapshot, secrets.authority(subject, name, new.data()))
-        self._by = new  # only what is kept vouches for anything
+        self._by = new  # only a stored authority may sign certificates
 
     async def _certificates(self, snapshot: Snapshot, asked: Gateway) -> None:
-        """What gateways show, and what their users do."""
+        """The certificates of the gateways and of their users."""
         by = self._by
         if by is None:
             return
@@ -166,12 +169,12 @@ class Gateways:
             made = renewed(data, by, name, hosts, self._now())
             if made is not None:
                 await self._writer.ensure(snapshot, secrets.certificate(subject, secret, made))
-                note = f"a certificate is made: Secret {secret}"
+                note = f"created a certificate: Secret {secret}"
                 await self._events.post(subject, EventReason.CERTIFICATE_MADE, note)
 
 
 def _made_for(snapshot: Snapshot, clients: Iterable[str]) -> dict[str, str]:
-    """What asked for the keys that gateways mount: they read them only when they start."""
+    """The rotation annotations of the mounted keys. Gateways read keys only at startup."""
     asked: dict[str, str] = {}
     for client in clients:
         found = snapshot.find(SECRET, snapshot.subject.client_secret(client)) or {}
@@ -190,5 +193,5 @@ def _authority_of(snapshot: Snapshot) -> Authority | None:
     except (ValueError, TypeError) as error:
         raise StoreError(
             f"the Secret {name} with the gateways' authority is damaged ({error}): "
-            "restore it, or delete it so that another is made"
+            "restore it, or delete it to get a new one"
         ) from None

@@ -30,9 +30,7 @@ Tree = dict[str, Any]
 def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
     """Change the stored manifest; its new generation. Raises RefusedChangeError."""
     if find_supervisor(read_supervisor(layout)) is None:
-        raise RefusedChangeError(
-            f"no supervisor runs that could do it: run `dwcp up --data {layout.root}` first"
-        )
+        raise RefusedChangeError(f"no supervisor runs: run `dwcp up --data {layout.root}` first")
     with (layout.root / "change.lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # one command at a time
         found = open_layout(layout.root)[2]
@@ -62,7 +60,7 @@ def restart(tree: Tree) -> None:
 
 
 def scale(replicas: int) -> Callable[[Tree], None]:
-    """Ask for so many members."""
+    """Set the number of members."""
 
     def change(tree: Tree) -> None:
         tree["spec"]["replicas"] = replicas
@@ -71,7 +69,7 @@ def scale(replicas: int) -> Callable[[Tree], None]:
 
 
 def remove_members(names: Sequence[str], replicas: int) -> Callable[[Tree], None]:
-    """Ask for so many members, without these."""
+    """Set the number of members, and remove the named ones."""
 
     def change(tree: Tree) -> None:
         tree["spec"]["replicas"] = replicas

@@ -266,9 +266,14 @@ class Condition(Model):
     """One aspect of the cluster's state, as Kubernetes conditions are."""
 
     type: Literal[
-        "Available", "Progressing", "Degraded", "QuorumAtRisk", "ByzantineFault", "ModeSettled",
+        "Available",
+        "Progressing",
+        "Degraded",
+        "QuorumAtRisk",
+        "ByzantineFault",
+        "ModeSettled",
         "ZonesSpread",
-    ]  # fmt: skip
+    ]
     """The condition."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""
@@ -464,7 +469,7 @@ class DWCPCluster(Model):
 
     @property
     def paused(self) -> bool:
-        """True while the operator is to look and do nothing; in doubt it does nothing."""
+        """True while the operator must only observe. An unclear value counts as paused."""
         return self.metadata.annotations.get(PAUSED_ANNOTATION, "false") not in ("false", "")
 
     @property

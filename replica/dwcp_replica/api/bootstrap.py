@@ -23,7 +23,7 @@ _decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class BootstrapHandler:
-    """Shows who this replica is, and takes and shows the genesis."""
+    """Serves this replica's identity, and accepts and serves the genesis."""
 
     def __init__(self, host: Host, problems: Problems) -> None:
         self._host = host
@@ -53,7 +53,7 @@ class BootstrapHandler:
             message = f"a genesis has at most {GENESIS_BYTES_MAX} bytes"
             return self._problems.json(413, "too-large", message)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"not the MessagePack of a SignedGenesis: {error}"
+            message = f"not valid MessagePack for a SignedGenesis: {error}"
             return self._problems.json(400, "malformed", message)
         if (mac := _mac(request)) is None:
             return self._problems.json(403, "token-mac", _NOT_HEX)
@@ -63,7 +63,7 @@ class BootstrapHandler:
             return self._problems.json(refused.status, refused.reason, str(refused))
 
     async def join(self, request: web.Request) -> web.Response:
-        """Invite this replica into a cluster that runs."""
+        """Invite this replica into a running cluster."""
         try:
             encoded = await read_body(request, INVITATION_BYTES_MAX)
         except BodyTooLargeError:

@@ -43,7 +43,7 @@ from dwcp_replica.core.effects import (
 )
 from dwcp_replica.core.epochs.epoch_end import EpochEnd
 from dwcp_replica.core.phase import FETCHING, NEXT, SEALED, EpochPhase, Step
-from dwcp_replica.core.raft.state import Draw, RaftState
+from dwcp_replica.core.raft.driver_state import Draw, RaftState
 from dwcp_replica.core.request_pool import RequestPool
 
 if TYPE_CHECKING:
@@ -75,10 +75,16 @@ class Core:
     """
 
     def __init__(
-        self, genesis: EpochRecord, me: int, signer: Signer, verifier: Verifier, mute: str | None,
-        record: EpochRecord | None = None, state: StateTree | None = None,
+        self,
+        genesis: EpochRecord,
+        me: int,
+        signer: Signer,
+        verifier: Verifier,
+        mute: str | None,
+        record: EpochRecord | None = None,
+        state: StateTree | None = None,
         draw: Draw | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.phase = EpochPhase.ACTIVE if record is None else EpochPhase.FETCHING
         record = record or genesis
         self._state = state
@@ -317,7 +323,7 @@ class Core:
         return granted
 
     def halt(self, reason: str) -> None:
-        """Stop for good, because going on could break a guarantee."""
+        """Stop permanently, because going on could break a guarantee."""
         self.halted = reason
         self.emit(Halted(reason))
 

@@ -41,13 +41,13 @@ from dwcp_replica.node.engine import Engine
 from dwcp_replica.node.hooks import ReplyHook
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.node.read_queue import ReadQueue, read_query
-from dwcp_replica.node.signatures import CLIENTS, Questions, SignatureGate
-from dwcp_replica.node.supervisor import Supervisor
+from dwcp_replica.node.signatures import CLIENTS, SignatureFinder, SignatureGate
+from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
-from dwcp_replica.store.watch_events import Seen
+from dwcp_replica.store.watch_events import PulledEvents
 
 PENDING_BUSY: Final = PENDING_MAX * 3 // 4
-"""Pending requests from which on clients wait; the rest is for what peers forward."""
+"""Clients must wait above this many pending requests. The rest is reserved for forwarded ones."""
 PER_CLIENT_BUSY: Final = PENDING_PER_CLIENT_MAX // 2
 RETRY_AFTER_MS: Final = 100
 PUT_AGAIN_S: Final = 1.0
@@ -60,15 +60,25 @@ class Admission:
     """The client side of one running replica (api.host.ClientService)."""
 
     def __init__(
-        self, *, genesis: EpochRecord, record: EpochRecord, me: int, signer: Signer,
-        verifier: Ed25519Verifier, gate: SignatureGate, engine: Engine, store: Store,
-        metrics: ReplicaMetrics, reply_hook: ReplyHook | None,
-        may_read: Callable[[Sequence[Read]], bool], supervisor: Supervisor,
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        genesis: EpochRecord,
+        record: EpochRecord,
+        me: int,
+        signer: Signer,
+        verifier: Ed25519Verifier,
+        gate: SignatureGate,
+        engine: Engine,
+        store: Store,
+        metrics: ReplicaMetrics,
+        reply_hook: ReplyHook | None,
+        may_read: Callable[[Sequence[Read]], bool],
+        supervisor: TaskSupervisor,
+    ) -> None:
         self.genesis = genesis
         self.verifier = verifier
         self.replies = ReplyRoutes()
-        self._questions = Questions(genesis, record)
+        self._questions = SignatureFinder(genesis, record)
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine
@@ -102,12 +112,12 @@ class Admission:
         return self._signer.public_key
 
     def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
-        """Take an envelope in, or answer it at once; see ClientService."""
+        """Accept an envelope, or answer it at once; see ClientService."""
         request = envelope.digest()
         try:
             body = decode_body(envelope.body)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"the body is not the MessagePack of an EnvelopeBody: {error}"
+            message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
             return self._reject(envelope, RefusalReason.MALFORMED, message, answer)
         refusal = self._store.check(envelope, body)
         is_new = refusal is not None and refusal.reason is RefusalReason.UNKNOWN_CLIENT
@@ -129,7 +139,7 @@ class Admission:
         return self._gate.push_envelope(check, self._supervisor.guard("answers", judged))
 
     def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
-        """Take a query in, or answer it at once; see ClientService."""
+        """Accept a query, or answer it at once; see ClientService."""
         request = query.digest()
         found = read_query(query)
         if query.client not in self._clients:
@@ -167,7 +177,7 @@ class Admission:
         return self._gate.push_envelope(self._questions.query(query), then)
 
     def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
-        """Take a pull in; see ClientService."""
+        """Accept a pull; see ClientService."""
         if not self.pulls.enter(client, pull, answer):
             self._metrics.busy.inc()
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
@@ -182,7 +192,7 @@ class Admission:
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Answer whoever waits for these."""
+        """Answer the clients that wait for these requests."""
         for outcome in outcomes:
             since = self._forget(outcome.request)
             if since is not None:
@@ -193,9 +203,12 @@ class Admission:
                     self.replies.deliver(outcome.client, reply)
 
     def _take(
-        self, envelope: Envelope, body: EnvelopeBody, request: bytes,
+        self,
+        envelope: Envelope,
+        body: EnvelopeBody,
+        request: bytes,
         answer: Callable[[Answer], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         match self._store.lookup(envelope, body):
             case Outcome() as known:
                 reply = self._reply(known)
@@ -220,7 +233,7 @@ class Admission:
         )
 
     def _remember(self, client: bytes, request: bytes) -> bool:
-        """True when the engine is to have it: it is new, or was put there a while ago."""
+        """True if the envelope should go to the engine: it is new, or was sent a while ago."""
         now_s = time.monotonic()
         if request not in self._in_flight:
             self._in_flight[request] = (client, now_s)
@@ -271,7 +284,7 @@ class Admission:
         message = "etcdserver: permission denied"
         return self._rejected(request, bytes(SIGNATURE_BYTES), "permission", message)
 
-    def _page(self, request: bytes, seen: Seen, events: bytes) -> Page:
+    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
         unsigned = bytes(SIGNATURE_BYTES)
         page = Page(
             request, seen.upto, events, seen.compact_revision, self._epoch, self.me, unsigned

@@ -1,7 +1,7 @@
-"""How this process gets its genesis: by an authenticated offer, once and for ever.
+"""Receives this replica's genesis through an authenticated offer. It never changes afterwards.
 
-One that begins the cluster signs the genesis, which names it. One that joins later is given the
-complete genesis, the epoch records since, and the admin's anchor: an invitation.
+A founding member signs the genesis. A member that joins later gets an invitation: the complete
+genesis, all later epoch records, and the admin's anchor.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 _decode_invitation: Callable[[bytes], Invitation] = decoder_of(Invitation)
 
 
-class GenesisKeeper:
+class MemberGenesis:
     """This member's identity and its genesis, on its data directory."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
@@ -70,9 +70,11 @@ class GenesisKeeper:
         stored = self._directory.genesis
         if stored is not None and stored.record != offer.record:
             raise GenesisRefusedError(
-                409, "genesis-conflict", "this member has another genesis already, for ever: "
+                409,
+                "genesis-conflict",
+                "this member has another genesis already: "
                 "offer that one, or use a new member with an empty directory",
-            )  # fmt: skip
+            )
         if (fault := check_genesis(offer, self._verifier)) is not None:
             raise GenesisRefusedError(400, "genesis-invalid", fault)
         if (fault := self._foreign(offer.record)) is not None:
@@ -80,7 +82,7 @@ class GenesisKeeper:
         return self._store(self._signed(offer))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Check an invitation to join a cluster that runs, and keep it durably.
+        """Check an invitation to a running cluster, and store it durably.
 
         Raises GenesisRefusedError.
         """
@@ -88,7 +90,7 @@ class GenesisKeeper:
         try:
             invitation = _decode_invitation(encoded)
         except (msgspec.DecodeError, RecursionError) as error:
-            message = f"not the MessagePack of an Invitation: {error}"
+            message = f"not valid MessagePack for an Invitation: {error}"
             raise GenesisRefusedError(400, "malformed", message) from None
         if self._directory.genesis is not None:
             if self._directory.genesis.record == invitation.genesis.record:
@@ -121,12 +123,12 @@ class GenesisKeeper:
 
     @property
     def invitation(self) -> Invitation | None:
-        """What this replica was invited with; None for a member of genesis."""
+        """This replica's invitation; None for a founding member."""
         encoded = self._directory.invitation
         return None if encoded is None else _decode_invitation(encoded)
 
     async def ask_peers(self) -> None:
-        """While signatures are missing, look whether another member has them all."""
+        """While signatures are missing, check whether another member has them all."""
         timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while not self.complete.is_set():
@@ -144,7 +146,7 @@ class GenesisKeeper:
         stored = self._directory.genesis
         assert stored is not None, "peers are known from the stored genesis"
         try:
-            # unverified TLS: a genesis is believed by the signatures on it
+            # TLS is not verified: the signatures authenticate the genesis
             async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
                 if response.status != 200:
                     return
@@ -160,9 +162,11 @@ class GenesisKeeper:
         token = self._config.token
         if token is None:
             raise GenesisRefusedError(
-                403, "token-mac", "this member was started without --token-file: "
+                403,
+                "token-mac",
+                "this member was started without --token-file: "
                 "nobody can prove to it that a genesis is the right one",
-            )  # fmt: skip
+            )
         right = hmac.digest(token, message, hashlib.sha256)
         if not hmac.compare_digest(right, mac):
             _log.warning("genesis-refused", extra={"reason": "token-mac"})

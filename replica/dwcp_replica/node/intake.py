@@ -1,4 +1,4 @@
-"""Takes what members say to the engine: within bounds, and with signatures checked beforehand."""
+"""Passes members' messages to the engine, after checking limits and signatures."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
-from dwcp_replica.node.signatures import Questions, SignatureGate, is_quick
+from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
 from dwcp_replica.node.throttle import Throttle
 from dwcp_replica.store import Store
 
@@ -27,9 +27,14 @@ class Intake:
     """
 
     def __init__(
-        self, genesis: EpochRecord, record: EpochRecord, gate: SignatureGate, inbox: Inbox,
-        store: Store, metrics: ReplicaMetrics,
-    ) -> None:  # fmt: skip
+        self,
+        genesis: EpochRecord,
+        record: EpochRecord,
+        gate: SignatureGate,
+        inbox: Inbox,
+        store: Store,
+        metrics: ReplicaMetrics,
+    ) -> None:
         self._genesis = genesis
         self._gate = gate
         self._inbox = inbox
@@ -39,8 +44,8 @@ class Intake:
         self.enter(record)
 
     def enter(self, record: EpochRecord) -> None:
-        """Another record is in force."""
-        self._questions = Questions(self._genesis, record)
+        """Switch to a new epoch record."""
+        self._questions = SignatureFinder(self._genesis, record)
 
     def refused(self, sender: int | None, reason: str) -> None:
         """The engine refused a message of this sender."""
@@ -86,7 +91,7 @@ class Intake:
         self._inbox.put(Received(sender, message), held)
 
     def _is_fresh(self, envelope: Envelope) -> bool:
-        """False for what was answered already: a liar could have it ordered again for ever."""
+        """False if the request was already answered. A liar could otherwise replay it forever."""
         try:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:

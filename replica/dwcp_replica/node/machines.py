@@ -1,4 +1,4 @@
-"""Loading the state machine that a cluster's owner embeds."""
+"""Loads a custom state machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dwcp_replica.store.machine import RecordsMachine, StateMachine
 
 
 class MachineNameError(ValueError):
-    """The name of a machine leads to none; the message says why."""
+    """The named state machine cannot be loaded. The message says why."""
 
 
 def load_machine(name: str | None) -> StateMachine | None:
@@ -25,7 +25,7 @@ def load_machine(name: str | None) -> StateMachine | None:
         machine = getattr(import_module(module), attribute)()
     except (ImportError, AttributeError, TypeError) as error:
         raise MachineNameError(
-            f"the state machine {name} can not be made ({error}): put its module where this "
+            f"the state machine {name} cannot be created ({error}): put its module where this "
             "Python finds it (PYTHONPATH), and let the class take no arguments"
         ) from error
     if not isinstance(machine, RecordsMachine | StateMachine):

@@ -1,4 +1,4 @@
-"""Which orders of the admin a replica takes, and what it says to the others."""
+"""Checks the admin's orders, and explains refusals."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.epochs.triggers import switch_fault
 
 Refusal = tuple[str, str]
-"""An enumerated word, and a sentence."""
+"""A reason code and a message."""
 
 _SENTENCES: Final = {
     "switch-epoch": "the order is for epoch {order}, and this replica is in epoch {epoch}: "
-    "sign it for the present record",
+    "sign it for the current record",
     "switch-signature": "the order does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
     "switch-members": "the members of an order have different names and keys",
-    "switch-count": "{n} members do not do: under Byzantine trust it takes 3f+1 (4, 7, 10, ...), "
-    "under Crash trust 1, 3 or 5",
+    "switch-count": "cannot have {n} members: Byzantine trust needs 3f+1 (4, 7, 10, ...), "
+    "and Crash trust 1, 3 or 5",
     "switch-clients": "an order that names clients names at least one, each with a name and a key "
     "of its own, which is no member's either",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",
@@ -34,9 +34,11 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
     if (reason := switch_fault(membership, order)) is not None:
         words = {
-            "order": order.epoch, "epoch": record.epoch, "n": len(order.members),
+            "order": order.epoch,
+            "epoch": record.epoch,
+            "n": len(order.members),
             "protocol": order.protocol,
-        }  # fmt: skip
+        }
         said = _SENTENCES.get(reason, "the order does not fit epoch {epoch}")
         return reason, said.format(**words)
     for member in order.members:
@@ -46,7 +48,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
-    """Why a member can not have this name; one that keeps its certificate changes its key."""
+    """Why a member cannot have this name; one that keeps its certificate changes its key."""
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.keys import KeyRequest, request_fault
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.rekey import KeyRequest, request_fault
 from dwcp_replica.node.orders import Refusal
 
 _SENTENCES: Final = {
     "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "
-    "for the present record",
+    "for the current record",
     "key-signature": "the request does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
     "key-member": "the request is for {member}, and this replica is {me}",
@@ -22,10 +22,14 @@ _SENTENCES: Final = {
 
 
 def key_refusal(
-    request: KeyRequest, records: tuple[EpochRecord, EpochRecord], me: int | None,
-    *, settling: bool, mute: str | None,
-) -> Refusal | None:  # fmt: skip
-    """Why no key is made, as a word and a sentence; `records` are genesis and the present one."""
+    request: KeyRequest,
+    records: tuple[EpochRecord, EpochRecord],
+    me: int | None,
+    *,
+    settling: bool,
+    mute: str | None,
+) -> Refusal | None:
+    """A reason code and message, if refused. `records` are the genesis and the current record."""
     genesis, record = records
     scope = scope_of(genesis, record)
     name = "no member" if me is None else record.members[me].name

@@ -1,4 +1,4 @@
-"""A member that runs: its engine, log, store, peers and clients."""
+"""A running member: its engine, log, store, peers and clients."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Final
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.gossip import GossipMessage
-from dwcp.wire.keys import KeyRequest, NextKey, show_key
 from dwcp.wire.peer import PeerMessage
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.rekey import KeyRequest, NextKey, show_key
 from dwcp.wire.signing import Signer
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -64,7 +64,7 @@ from dwcp_replica.node.orders import Refusal, order_fault
 from dwcp_replica.node.rekey import key_refusal
 from dwcp_replica.node.signatures import SignatureGate
 from dwcp_replica.node.startup import Recovered
-from dwcp_replica.node.supervisor import Supervisor, Work
+from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
 
 VERIFY_THREADS: Final = 2
@@ -83,13 +83,18 @@ class HaltedError(Exception):
 
 
 class RunningReplica:
-    """Joins what was recovered with peers and clients. Implements engine.Effects."""
+    """Connects the recovered state to peers and clients. Implements engine.Effects."""
 
     def __init__(
-        self, directory: DataDirectory, genesis: EpochRecord, found: Recovered,
-        metrics: ReplicaMetrics, make_hooks: HookMaker | None, log_bytes: int = LOG_BYTES_MIN,
+        self,
+        directory: DataDirectory,
+        genesis: EpochRecord,
+        found: Recovered,
+        metrics: ReplicaMetrics,
+        make_hooks: HookMaker | None,
+        log_bytes: int = LOG_BYTES_MIN,
         features: frozenset[Feature] = USUAL,
-    ) -> None:  # fmt: skip
+    ) -> None:
         outbound: OutboundHook | None = None
         reply: ReplyHook | None = None
         standing = found.core.standing()
@@ -110,7 +115,7 @@ class RunningReplica:
         self._metrics = metrics
         self._outbound_hook = outbound
         self._journal = found.journal
-        self.supervisor = Supervisor(metrics.background_failures)
+        self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._gate = SignatureGate(found.verifier, self._threads)
         self._state = found.state
@@ -125,42 +130,83 @@ class RunningReplica:
         self.replay_upto = self.engine.standing.final
         self._read_from = self.engine.standing.last
         self.admission = Admission(
-            genesis=genesis, record=self.record, me=self.me or 0, signer=signer,
-            verifier=found.verifier, gate=self._gate, engine=self.engine, store=store,
-            metrics=metrics, reply_hook=reply, may_read=self._may_read,
+            genesis=genesis,
+            record=self.record,
+            me=self.me or 0,
+            signer=signer,
+            verifier=found.verifier,
+            gate=self._gate,
+            engine=self.engine,
+            store=store,
+            metrics=metrics,
+            reply_hook=reply,
+            may_read=self._may_read,
             supervisor=self.supervisor,
-        )  # fmt: skip
+        )
+        self._set_up_documents(found, signer)
+        self._set_up_network(found, signer, features)
+
+    def _set_up_documents(self, found: Recovered, signer: Signer) -> None:
+        """Open the shared documents, and prepare the votes on deleting their old edits."""
+        genesis, metrics = self.genesis, self._metrics
         records = [genesis, *(one.record for one in found.core.certified)]
         self.documents = MemberDocuments(
-            path=directory.documents_path, genesis=genesis, records=records, me=self.me,
-            signer=signer, verifier=found.verifier, gate=self._gate, metrics=metrics,
-        )  # fmt: skip
+            path=self._directory.documents_path,
+            genesis=genesis,
+            records=records,
+            me=self.me,
+            signer=signer,
+            verifier=found.verifier,
+            gate=self._gate,
+            metrics=metrics,
+        )
         self.frontier_voter = FrontierVoter(
-            self.documents, self._key_store, genesis.hash(), lambda: self.signer, self._submit,
-            metrics,
-        )  # fmt: skip
-        keys = (signer, directory.certificate_fingerprint)
-        self.mesh = Mesh(
-            genesis.hash(), self.record, keys, found.verifier, self._receive, metrics,
             self.documents,
-        )  # fmt: skip
+            self._key_store,
+            genesis.hash(),
+            lambda: self.signer,
+            self._submit,
+            metrics,
+        )
+
+    def _set_up_network(
+        self, found: Recovered, signer: Signer, features: frozenset[Feature]
+    ) -> None:
+        """Create the connections to the peers, and the agent that measures them."""
+        genesis, metrics = self.genesis, self._metrics
+        keys = (signer, self._directory.certificate_fingerprint)
+        self.mesh = Mesh(
+            genesis.hash(),
+            self.record,
+            keys,
+            found.verifier,
+            self._receive,
+            metrics,
+            self.documents,
+        )
         self.mesh.know(found.core.peers)
-        self.mesh.enter(signer, self.record)  # of all whom ended epochs named, who is a member
+        self.mesh.enter(signer, self.record)  # marks which known peers are current members
         self.documents.wakes(self.mesh.dialer)
         self.documents.ask(self._key_store)
         self.modes = ModeAgent(
-            genesis, lambda: self.signer, found.verifier, self.engine, store, self.mesh,
-            metrics, features,
-        )  # fmt: skip
+            genesis,
+            lambda: self.signer,
+            found.verifier,
+            self.engine,
+            self.store,
+            self.mesh,
+            metrics,
+            features,
+        )
 
     async def start(self, listen: Address) -> None:
-        """Listen for peers. Raises OSError when the address can not be bound."""
+        """Listen for peers. Raises OSError when the address cannot be bound."""
         directory = self._directory
         context = server_context(directory.tls_certificate_path, directory.tls_key_path)
         await self.mesh.start(listen, context)
 
     def start_parts(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Start everything that a running member does; what must not fail ends the group."""
+        """Start all tasks of a member. If a vital task fails, the group ends."""
         parts: list[tuple[str, Work]] = [
             ("engine", self.engine.run),
             ("signatures", self._gate.run),
@@ -177,16 +223,16 @@ class RunningReplica:
         return [self.supervisor.start(group, *part) for part in parts]
 
     def _key_store(self) -> KeyStore | None:
-        """Where documents find what is agreed; None while the state is being fetched."""
+        """The store with the documents' agreed settings; None during a state transfer."""
         return None if self.store.target is not None else self.store.key_store
 
     def _submit(self, envelope: Envelope) -> None:
-        """Put something of this member's own into the log, while it is a member."""
+        """Submit this replica's own request to the log, if it is a member."""
         if self.me is not None:
             self.engine.inbox.put(Submit(envelope))
 
     async def _notice(self) -> None:
-        """Tell those who wait for events whenever something was executed."""
+        """Notify watches whenever entries were executed."""
         pulls = self.admission.pulls
         while True:
             await self.engine.until(pulls.is_behind)
@@ -215,7 +261,7 @@ class RunningReplica:
     def _may_read(self, reads: Sequence[Read]) -> bool:
         """True once everything is executed that this member may have confirmed before it started.
 
-        What was executed stood in the log, durably; that it was final may not have been written.
+        Executed entries are durable in the log, but their finality may not have been recorded.
         """
         executed = self.store.applied_index - self.store.in_entry
         if self.mute is not None or self.store.target is not None or executed < self._read_from:
@@ -233,7 +279,7 @@ class RunningReplica:
         return self.engine.certified
 
     def _outside(self) -> str:
-        """What a replica says of itself that is no member."""
+        """The status message of a replica that is not a member."""
         epoch = self.record.epoch
         if self.was_member:
             return f"removed: it is no member of epoch {epoch}, whose members are not all ready yet"
@@ -241,7 +287,7 @@ class RunningReplica:
 
     @property
     def signer(self) -> Signer:
-        """The key that the present record knows this replica by."""
+        """This replica's key in the current record."""
         return self._keys.of(self.record)[0]
 
     @property
@@ -258,14 +304,17 @@ class RunningReplica:
         return (self.genesis, *(one.record for one in self.certified))
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
-        """Make this member's next key, or show the one that is made; or why not.
+        """Create or return this member's next key, or return the reason for refusing.
 
         Raises DiskFailure.
         """
         refusal = key_refusal(
-            request, (self.genesis, self.record), self.me,
-            settling=self.signer is not self._directory.signer, mute=self.mute,
-        )  # fmt: skip
+            request,
+            (self.genesis, self.record),
+            self.me,
+            settling=self.signer is not self._directory.signer,
+            mute=self.mute,
+        )
         if refusal is not None:
             return refusal
         following = self._directory.make_next_key()
@@ -274,7 +323,7 @@ class RunningReplica:
         return show_key(request, scope, self.signer, following)
 
     def order(self, order: AdminSwitch, *, learn: bool) -> Refusal | None:
-        """Take an order of the admin; else an enumerated word and a sentence why not.
+        """Accept an order of the admin, or return a reason code and a message.
 
         With `learn` its new members may fetch from now on, and nothing else happens.
         """
@@ -303,12 +352,15 @@ class RunningReplica:
         leader = record.members[record.leader].name
         barred = [record.members[m].name for m in record.barred]
         self._report(
-            "epoch-entered", number=record.epoch, start=record.start_index, leader=leader,
+            "epoch-entered",
+            number=record.epoch,
+            start=record.start_index,
+            leader=leader,
             barred=barred,
-        )  # fmt: skip
+        )
 
     async def hand_over(self) -> None:
-        """Give up the primary role if it is mine, for HAND_OVER_S_MAX at most."""
+        """Hand over if this member is the primary. Waits at most HAND_OVER_S_MAX."""
         standing = self.engine.standing
         if standing.active and standing.primary == self.me and self.mute is None:
             self.engine.inbox.put(HandOver())
@@ -316,7 +368,7 @@ class RunningReplica:
             _log.info("handed-over" if moved else "hand-over-timed-out")
 
     async def flush(self) -> None:
-        """Let out what is on its way, for FLUSH_S_MAX at most."""
+        """Flush pending output. Waits at most FLUSH_S_MAX."""
         await self._within(FLUSH_S_MAX, None)
 
     async def _within(self, seconds: float, view: int | None) -> bool:
@@ -436,7 +488,7 @@ class RunningReplica:
                 self._settled()
 
     def _settled(self) -> None:
-        """A quorum holds the start of the epoch: who was removed is needed no more."""
+        """A quorum has the start of the epoch, so removed members are no longer needed."""
         self.settled = True
         self.mesh.settle()
         if self.me is None and self.was_member:

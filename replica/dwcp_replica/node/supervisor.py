@@ -20,7 +20,7 @@ Work = Callable[[], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
 
 
-class Supervisor:
+class TaskSupervisor:
     """Starts parts by name; `failures` counts by part what did not stop the process."""
 
     def __init__(self, failures: Counter) -> None:
@@ -44,7 +44,7 @@ class Supervisor:
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
 
     def guard(self, part: str, act: Callable[P, None]) -> Callable[P, None]:
-        """The same function, for a vital part to call: an error in it does not reach the caller."""
+        """Wrap a function so that its errors do not reach the vital part that calls it."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
             try:
