@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
 from dwcp.wire.envelope import Envelope
@@ -364,26 +365,23 @@ class RunningReplica:
         standing = self.engine.standing
         if standing.active and standing.primary == self.me and self.mute is None:
             self.engine.inbox.put(HandOver())
-            moved = await self._within(HAND_OVER_S_MAX, standing.view)
-            _log.info("handed-over" if moved else "hand-over-timed-out")
+
+            def moved() -> bool:
+                now = self.engine.standing
+                return now.active and now.view > standing.view
+
+            # If the whole cluster stops, nobody is left to take over.
+            await self._within(HAND_OVER_S_MAX, lambda: moved() or not self.mesh.reached)
+            _log.info("handed-over" if moved() else "hand-over-timed-out")
 
     async def flush(self) -> None:
-        """Flush pending output. Waits at most FLUSH_S_MAX."""
-        await self._within(FLUSH_S_MAX, None)
+        """Send the messages that are still waiting, for FLUSH_S_MAX at most."""
+        await self._within(FLUSH_S_MAX, lambda: self.engine.idle)
 
-    async def _within(self, seconds: float, view: int | None) -> bool:
-        """Wait until a later view is active, or with None until nothing is on its way."""
-
-        def reached() -> bool:
-            now = self.engine.standing
-            return self.engine.idle if view is None else now.active and now.view > view
-
-        try:
+    async def _within(self, seconds: float, reached: Callable[[], bool]) -> None:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.engine.until(reached)
-        except TimeoutError:
-            return False
-        return True
 
     async def close(self) -> None:
         """Close connections and the log, once the tasks have ended."""
