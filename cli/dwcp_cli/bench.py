@@ -180,8 +180,8 @@ def bench(
 
     from dwcp import errors
     from dwcp.client import Client
+    from dwcp.garbage_collection import collect_rarely
     from dwcp.operation_queue import REPLICA_WINDOW, Limits
-    from dwcp_cli.garbage_collection import collect_rarely
 
     alone = Limits(envelope_operations_max=1, in_flight_max=REPLICA_WINDOW // 2, apart_ms=0)
     load = Load(kind, clients, value_bytes, seconds, warmup_s, keys, serializable)

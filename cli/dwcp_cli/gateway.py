@@ -168,13 +168,13 @@ async def _serve(options: Options) -> None:
     from aiohttp import web
 
     from dwcp.console.server import Console
+    from dwcp.garbage_collection import collect_rarely
     from dwcp.gateway.backends import open_backends
     from dwcp.gateway.health import probes_runner
     from dwcp.gateway.metrics import GatewayMetrics
     from dwcp.gateway.port import open_port
     from dwcp.gateway.rpc import RpcServer
     from dwcp.gateway.server import Gateway
-    from dwcp_cli.garbage_collection import collect_rarely
 
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

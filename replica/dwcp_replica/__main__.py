@@ -16,6 +16,7 @@ import click
 import uvloop
 
 from dwcp.certificates import TlsFiles
+from dwcp.garbage_collection import collect_rarely
 from dwcp_replica.node.config import (
     EXIT_FAULT,
     EXIT_REFUSED,
@@ -30,6 +31,8 @@ from dwcp_replica.node.json_log import LogFormat, configure
 from dwcp_replica.node.machines import MachineNameError, load_machine
 from dwcp_replica.node.process import ReplicaProcess
 
+GARBAGE_OBJECTS: Final = 5_000
+"""Fewer than in a gateway: here, garbage can hold large messages."""
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long a thread that has verified or synced waits for the event loop's to make room."""
 
@@ -192,6 +195,7 @@ def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
         _log.warning("uvloop-off", extra={"detail": "DWCP_NO_UVLOOP=1: plain asyncio, slower"})
         loop_factory = asyncio.new_event_loop
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    collect_rarely(GARBAGE_OBJECTS)
     try:
         with asyncio.Runner(loop_factory=loop_factory) as runner:
             return runner.run(_live(config, make_hooks))
