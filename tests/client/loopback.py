@@ -24,7 +24,7 @@ from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.store import Outcome, Refusal, Store
-from dwcp_replica.store.watch_events import Seen
+from dwcp_replica.store.watch_events import PulledEvents
 
 
 class LoopbackMember:
@@ -128,7 +128,7 @@ class LoopbackMember:
         members = self.cluster.members
         return signed_refusal(unsigned, members.scope, members.signers[self.me], bytes(64))
 
-    def page(self, request: bytes, seen: Seen, events: bytes) -> Page:
+    def page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
         page = Page(request, seen.upto, events, seen.compact_revision, 0, self.me, bytes(64))
         if self.alter_page is not None:
             page = self.alter_page(page)
