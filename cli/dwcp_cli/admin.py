@@ -35,6 +35,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
+from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_CLUSTER: Final = 3
@@ -115,7 +116,7 @@ def anchor(data_dir: Path) -> None:
 @click.command("verify-chain")
 @_data
 @click.option("--anchor", "file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
     """Check every epoch record against the one before; no replica is trusted."""
     signed = signed_genesis(data_dir)
@@ -134,8 +135,8 @@ def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
     if signed.origin is not None:
         rows[0] |= {"from": signed.origin.record.hex(), "entry": signed.origin.index}
         rows[0] |= {"loss": signed.origin.loss} if signed.origin.loss else {}
-    if output == "json":
-        click.echo(msgspec.json.encode(rows).decode())
+    if output != "table":
+        click.echo(serialize(msgspec.to_builtins(rows), output))
         return
     for row in rows:
         click.echo("  ".join(f"{key} {value}" for key, value in row.items()))

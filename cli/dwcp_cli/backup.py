@@ -20,6 +20,7 @@ from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_ANSWER: Final = 4
@@ -34,7 +35,6 @@ _data = click.option(
     metavar="DIR",
     help="The local cluster's directory, or a client's mounted Secret.",
 )
-_output = click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
 
 
 class _Hash(click.ParamType[bytes]):
@@ -78,7 +78,7 @@ def backup() -> None:
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=60.0)
-@_output
+@OUTPUT
 def create(
     data_dir: Path,
     directory: Path,
@@ -142,7 +142,7 @@ async def _create(
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @_data
 @_genesis_hash
-@_output
+@OUTPUT
 def verify(file: Path, data_dir: Path, genesis: bytes | None, output: str) -> None:
     """Check FILE from the genesis to its last entry. Works offline."""
     _show(_checked(file, genesis or genesis_of(data_dir).hash()).row(), output)
@@ -181,8 +181,8 @@ def _checked(file: Path, genesis: bytes) -> fetch_backup.VerifiedBackup:
 
 
 def _show(row: dict[str, object], output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(row))
+    if output != "table":
+        click.echo(serialize(row, output))
         return
     click.echo("  ".join(f"{key} {value}" for key, value in row.items()))
 

@@ -9,17 +9,18 @@ error counts, too, when it comes later.
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp.client import Client
@@ -149,7 +150,7 @@ def _key(number: int) -> bytes:
 @click.option("--keys", type=click.IntRange(1, 1_000_000), default=1000, show_default=True)
 @click.option("--serializable", is_flag=True, help="Allow stale reads: f+1 equal replies.")
 @click.option("--no-fold", is_flag=True, help="One operation in each envelope.")
-@click.option("-o", "--output", type=click.Choice(["simple", "json"]), default="simple")
+@OUTPUT
 @click.option(
     "--data",
     "data_dir",
@@ -203,8 +204,7 @@ def bench(
     except errors.DWCPError as error:
         click.echo(f"Error: the cluster did not answer before the load began: {error}", err=True)
         raise SystemExit(EXIT_NO_ANSWER) from None
-    show: Callable[[dict[str, object]], str] = json.dumps if output == "json" else _lines
-    click.echo(show(found))
+    click.echo(_lines(found) if output == "table" else serialize(found, output))
     if load.errors:
         raise SystemExit(EXIT_ERRORS)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dwcp_cli.members import DATA, TIMEOUT, run
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp.wire.records import EpochRecord
@@ -23,11 +24,16 @@ def client() -> None:
 
 @client.command("list")
 @DATA
-def show(data_dir: Path) -> None:
+@OUTPUT
+def show(data_dir: Path, output: str) -> None:
     """Print the names and public keys of the current clients."""
     from dwcp_operator.local.control import newest_record
 
-    for one in run(data_dir, newest_record).clients:
+    clients = run(data_dir, newest_record).clients
+    if output != "table":
+        click.echo(serialize([{"name": c.name, "key": c.key.hex()} for c in clients], output))
+        return
+    for one in clients:
         click.echo(f"{one.name}  {one.key.hex()}")
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp.wire.modes import describe_network
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, Lock
@@ -294,14 +295,7 @@ def _open(data_dir: Path) -> Layout:
 @_data_option
 @click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data.")
 @click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace.")
-@click.option(
-    "-o",
-    "--output",
-    type=click.Choice(["table", "json"]),
-    default="table",
-    show_default=True,
-    help="Output format: table, or json for scripts.",
-)
+@OUTPUT
 @click.pass_context
 def status(
     context: click.Context, data_dir: Path, cluster: str | None, namespace: str, output: str
@@ -315,8 +309,8 @@ def status(
     if cluster is not None and data_given:
         raise click.UsageError("--cluster is for Kubernetes and --data for this machine: give one")
     tree = _remote_tree(cluster, namespace) if cluster is not None else _local_tree(data_dir)
-    if output == "json":
-        click.echo(json.dumps(tree, indent=2))
+    if output != "table":
+        click.echo(serialize(tree, output, indent=2))
         return
     shown = {k: tree.get(k) for k in ("mode", "epoch", "view", "primary")}
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import json
 import os
 import sys
 from collections.abc import Callable, Coroutine
@@ -18,6 +17,7 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp.results import DeleteResult, Header, PutResult, RangeResult
 from dwcp.wire.operations import KeyValue
+from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_REFUSED: Final = 1
 EXIT_NO_CLUSTER: Final = 3
@@ -74,14 +74,7 @@ def options(command: _Command) -> _Command:
             metavar="SECONDS",
             help="How long to wait for enough replies.",
         ),
-        click.option(
-            "-o",
-            "--output",
-            type=click.Choice(["simple", "json"]),
-            default="simple",
-            show_default=True,
-            help="simple, or etcd's JSON (keys and values in base64).",
-        ),
+        OUTPUT,
         click.option(
             "--data",
             "data_dir",
@@ -120,8 +113,8 @@ def put(
 
     result = with_client(data_dir, timeout_s, run)
     previous = (result.prev_kv,) if result.prev_kv is not None else ()
-    if output == "json":
-        print_json(result.header, {"prev_kv": in_json(previous[0])} if previous else {})
+    if output != "table":
+        print_result(result.header, {"prev_kv": in_json(previous[0])} if previous else {}, output)
     else:
         click.echo("OK")
         print_pairs(previous)
@@ -138,9 +131,9 @@ def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float
         return await client.range(*interval(key, prefix=prefix))
 
     result = with_client(data_dir, timeout_s, run)
-    if output == "json":
+    if output != "table":
         found = {"kvs": [in_json(kv) for kv in result.kvs], "count": result.count}
-        print_json(result.header, found if result.kvs else {})
+        print_result(result.header, found if result.kvs else {}, output)
     else:
         print_pairs(result.kvs)
 
@@ -159,11 +152,11 @@ def delete(
         return await client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv)
 
     result = with_client(data_dir, timeout_s, run)
-    if output == "json":
+    if output != "table":
         gone: dict[str, Any] = {"deleted": result.deleted}
         if result.prev_kvs:
             gone["prev_kvs"] = [in_json(kv) for kv in result.prev_kvs]
-        print_json(result.header, gone)
+        print_result(result.header, gone, output)
     else:
         click.echo(result.deleted)
         print_pairs(result.prev_kvs)
@@ -216,10 +209,10 @@ def print_pairs(pairs: tuple[KeyValue, ...]) -> None:
     out.flush()
 
 
-def print_json(header: Header, fields: dict[str, Any]) -> None:
+def print_result(header: Header, fields: dict[str, Any], output: str) -> None:
     """A header, and these fields beside it."""
     head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
-    click.echo(json.dumps({"header": head, **fields}))
+    click.echo(serialize({"header": head, **fields}, output))
 
 
 def in_json(kv: KeyValue) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.peer import Evidence
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
+from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_PROVES_NOTHING: Final = 1
 EXIT_NO_CLUSTER: Final = 3
@@ -36,7 +37,7 @@ _decode_proof = decoder_of(Evidence)
 @click.group(invoke_without_command=True)
 @click.option("--data", "data_dir", type=click.Path(path_type=Path), default=Path(".dwcp"))
 @click.option("--export", type=click.Path(path_type=Path), help="Write the proofs to a file.")
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 @click.pass_context
 def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: str) -> None:
     """Show which members are proven to have lied; `verify` checks an exported file offline."""
@@ -60,7 +61,7 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: st
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @click.option("--genesis", type=click.Path(path_type=Path), help="Default: DIR/genesis.msgpack.")
 @click.option("--anchor", type=click.Path(path_type=Path, exists=True, dir_okay=False))
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 @click.pass_obj
 def verify(
     data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None, output: str
@@ -121,8 +122,8 @@ def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:
 
 
 def _show(proofs: list[dict[str, Any]], output: str) -> None:
-    if output == "json":
-        click.echo(json.dumps(proofs))
+    if output != "table":
+        click.echo(serialize(proofs, output))
         return
     if not proofs:
         click.echo("no member is proven to have lied")

@@ -8,7 +8,7 @@ import click
 
 from dwcp.client import Client
 from dwcp.results import Header, LeaseResult, LeasesResult, LeaseStanding
-from dwcp_cli.data import EXIT_HELP, LEASE_ID, lease_text, options, print_json, with_client
+from dwcp_cli.data import EXIT_HELP, LEASE_ID, lease_text, options, print_result, with_client
 
 
 @click.group()
@@ -26,8 +26,8 @@ def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
         return await client.lease_grant(ttl_s)
 
     done = with_client(data_dir, timeout_s, run)
-    if output == "json":
-        print_json(done.header, {"id": done.id, "ttl": done.ttl_s})
+    if output != "table":
+        print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     else:
         click.echo(f"lease {lease_text(done.id)} granted with TTL({done.ttl_s}s)")
 
@@ -42,8 +42,8 @@ def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> N
         return await client.lease_revoke(lease_id)
 
     header = with_client(data_dir, timeout_s, run)
-    if output == "json":
-        print_json(header, {})
+    if output != "table":
+        print_result(header, {}, output)
     else:
         click.echo(f"lease {lease_text(lease_id)} revoked")
 
@@ -58,8 +58,8 @@ def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) 
         return await client.lease_keep_alive(lease_id)
 
     done = with_client(data_dir, timeout_s, run)
-    if output == "json":
-        print_json(done.header, {"id": done.id, "ttl": done.ttl_s})
+    if output != "table":
+        print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     elif done.ttl_s:
         click.echo(f"lease {lease_text(lease_id)} keepalived with TTL({done.ttl_s})")
     else:
@@ -78,9 +78,9 @@ def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeou
 
     found = with_client(data_dir, timeout_s, run)
     name = lease_text(lease_id)
-    if output == "json":
+    if output != "table":
         fields = {"id": found.id, "ttl": found.ttl_s, "granted-ttl": found.granted_ttl_s}
-        print_json(found.header, fields)
+        print_result(found.header, fields, output)
     elif found.ttl_s < 0:
         click.echo(f"lease {name} already expired")
     else:
@@ -98,8 +98,8 @@ def list_(*, data_dir: Path, output: str, timeout_s: float) -> None:
         return await client.leases()
 
     found = with_client(data_dir, timeout_s, run)
-    if output == "json":
-        print_json(found.header, {"leases": [{"id": lease_id} for lease_id in found.ids]})
+    if output != "table":
+        print_result(found.header, {"leases": [{"id": lease_id} for lease_id in found.ids]}, output)
     else:
         click.echo(f"found {len(found.ids)} leases")
         for lease_id in found.ids:

@@ -7,7 +7,6 @@ does not depend on this output, only on the median of the reports in the log.
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -21,6 +20,7 @@ from dwcp.fetch_status import NoReportError, ask
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_cli.admin import genesis_of, newest_chain
+from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_NO_ANSWER: Final = 4
 ASK_S_MAX: Final = 5.0
@@ -36,7 +36,7 @@ ASK_S_MAX: Final = 5.0
     metavar="DIR",
     help="The local cluster's directory.",
 )
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 def links(data_dir: Path, output: str) -> None:
     """Show the measured links, the mode, and what every leader would cost.
 
@@ -45,8 +45,8 @@ def links(data_dir: Path, output: str) -> None:
     record, said = asyncio.run(_ask_all(data_dir))
     if not said:
         _fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
-    if output == "json":
-        click.echo(json.dumps(tree(record, said)))
+    if output != "table":
+        click.echo(serialize(tree(record, said), output))
         return
     for line in (*_matrix(record, said), "", *_mode(said), "", *_predicted(record, said)):
         click.echo(line)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NoReturn
@@ -10,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NoReturn
 import click
 import msgspec
 from msgspec import Meta, Struct
+
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp_replica.core.modes.predict import Prediction
@@ -47,7 +48,7 @@ class Sites(Struct, forbid_unknown_fields=True):
 @click.option(
     "-f", "--file", required=True, type=click.Path(path_type=Path, dir_okay=False), help="Sites."
 )
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 @click.option("--measure", is_flag=True, help="Also simulate the real engine over these links.")
 def predict(file: Path, output: str, *, measure: bool) -> None:
     """Predict the latency of every protocol and every leader, from a file of sites.
@@ -59,8 +60,8 @@ def predict(file: Path, output: str, *, measure: bool) -> None:
         _fail(f"{file}: latency is measured at a client: write client: and its site")
     found = _predictions(file, sites)
     rows = [_row(sites, p, _measured(sites, p) if measure else None) for p in found]
-    if output == "json":
-        click.echo(json.dumps({"trust": sites.trust, "predictions": rows}))
+    if output != "table":
+        click.echo(serialize({"trust": sites.trust, "predictions": rows}, output))
         return
     heads = ("answer ms" if sites.client is not None else "", "measured ms" if measure else "")
     click.echo(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 import subprocess
 import sys
@@ -12,6 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp.wire.records import Protocol
@@ -48,7 +49,7 @@ def commit() -> str:
 @click.option("--liars", help="Use only these liars, such as 0:ghost,3:twins, or none.")
 @click.option("--calm", is_flag=True, help="Use good network links from the start.")
 @click.option("--shrink", is_flag=True, help="Find the smallest run that fails in the same way.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
+@OUTPUT
 @click.pass_context
 def sim(
     context: click.Context,
@@ -83,10 +84,10 @@ def sim(
             _fail(scenario, result, n, protocol, shrink=shrink)
             sys.exit(1)
         runs.append(result)
-        click.echo(json.dumps(asdict(result)) if output == "json" else _line(result))
+        click.echo(serialize(asdict(result), output) if output != "table" else _line(result))
     if count > 1:
         summary = _summary(runs) | {"seconds": round(time.monotonic() - began_s, 1)}
-        click.echo(json.dumps(summary) if output == "json" else _sentence(summary))
+        click.echo(serialize(summary, output) if output != "table" else _sentence(summary))
 
 
 def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Scenario:
@@ -167,7 +168,7 @@ def _sentence(summary: dict[str, object]) -> str:
 @click.option("--write", type=click.Path(path_type=Path), help="Write the summary to this page.")
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
 @click.option("--short", is_flag=True, help="4 members, one crash or silent primary, no liars.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
+@OUTPUT
 def campaign(
     seconds: float,
     seed: int | None,
@@ -207,8 +208,8 @@ def campaign(
         "runs_per_minute": round(60 * summary.runs / spent_s) if spent_s else 0,
         "commit": begun_at,
     }
-    if output == "json":
-        click.echo(json.dumps(shown))
+    if output != "table":
+        click.echo(serialize(shown, output))
     else:
         rare = shown.pop("by_event")
         click.echo(_sentence(shown))
@@ -230,7 +231,7 @@ def campaign(
     type=click.Path(path_type=Path),
     help="Write the table to this page. With --only, write only these rows.",
 )
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
+@OUTPUT
 def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: str) -> None:
     """Put known bugs into the engine, one at a time, and check that the simulator finds each."""
     from dwcp_replica.sim.bug_hunt import hunt, write_table
@@ -246,13 +247,13 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
         caught = hunt(PLANTED[name], lambda: time.monotonic() - began_s > seconds)
         caught = replace(caught, seconds=round(time.monotonic() - bug_s, 2))
         found.append(caught)
-        if output == "text":
+        if output == "table":
             click.echo(
                 f"{'caught' if caught.caught else 'NOT CAUGHT':10} {caught.seconds:6.1f} s "
                 f"{caught.seeds:4} seeds  {name}: {caught.by or PLANTED[name].what}"
             )
-    if output == "json":
-        click.echo(json.dumps([asdict(one) for one in found]))
+    if output != "table":
+        click.echo(serialize([asdict(one) for one in found], output))
     if write is not None:
         write.write_text(write_table(write.read_text(), found, commit(), add=bool(only)))
     sys.exit(0 if all(one.caught for one in found) else 1)
@@ -283,7 +284,7 @@ def latency(write: Path | None) -> None:
 @click.option("--depth", type=click.IntRange(1), help="Maximum visible steps in a row.")
 @click.option("--delays", type=click.IntRange(0), help="Maximum disturbances in a run.")
 @click.option("--states", type=click.IntRange(1), help="Maximum states of the cluster.")
-@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text")
+@OUTPUT
 def explore(
     scenes: tuple[str, ...],
     at_length: bool,
@@ -314,9 +315,9 @@ def explore(
         )
         found = run(name, bound)
         broken = broken or bool(found.violation)
-        if output == "json":
+        if output != "table":
             seconds = round(time.monotonic() - began_s, 1)
-            click.echo(json.dumps(asdict(found) | {"seconds": seconds, "commit": commit()}))
+            click.echo(serialize(asdict(found) | {"seconds": seconds, "commit": commit()}, output))
         else:
             click.echo(f"{name}: {SCENES[name].what}\n  {_explored(found)}")
     sys.exit(1 if broken else 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ import click
 from dwcp.client import Client
 from dwcp.watch import News
 from dwcp_cli.data import EXIT_HELP, in_json, interval, options, with_client
+from dwcp_cli.output import serialize
 
 
 @click.command(epilog=EXIT_HELP)
@@ -56,12 +56,12 @@ def watch(
 
 
 def _print(news: News, output: str) -> None:
-    if output == "json":
+    if output != "table":
         events: list[dict[str, Any]] = []
         for event in news.events:
             before = {} if event.prev_kv is None else {"prev_kv": in_json(event.prev_kv)}
             events.append({"type": event.type, "kv": in_json(event.kv)} | before)
-        click.echo(json.dumps({"revision": news.revision, "events": events}))
+        click.echo(serialize({"revision": news.revision, "events": events}, output))
         return
     out = sys.stdout.buffer
     for event in news.events:

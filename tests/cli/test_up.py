@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
+import yaml
 
 from dwcp.wire.records import SignedGenesis
 from dwcp_operator.local.ports import is_free
@@ -105,6 +106,10 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     assert "already running" in again.stderr
 
     cluster.ok("put", "colour", "blue")
+    for command in ("get colour", "admin client list"):
+        as_yaml, as_json = (cluster.ok(command, "-o", output) for output in ("yaml", "json"))
+        assert as_yaml.startswith("---\n")
+        assert yaml.safe_load(as_yaml) == json.loads(as_json)
     pids = [pid for pid in cluster.pids().values() if pid is not None]
     began = time.monotonic()
     stopped = cluster.ok("down")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import platform
 import secrets
@@ -16,6 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
+
+from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp_cli.torture.run import Result
@@ -52,7 +53,7 @@ NAME: Final = "torture"
 @click.option(
     "--write", type=click.Path(path_type=Path, exists=True), help="Put the result into this page."
 )
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@OUTPUT
 def torture(
     *,
     minutes: float,
@@ -84,7 +85,7 @@ def torture(
         from dwcp_replica.sim.page import rewritten
 
         write.write_text(rewritten(write.read_text(), NAME, _page(result, again)))
-    click.echo(_json(result, seed, root) if output == "json" else _text(result))
+    click.echo(_serialized(result, seed, root, output) if output != "table" else _text(result))
     if result.faults:
         click.echo(f"\nLogs and history: {root}\nRepeat it: {again}", err=True)
         raise click.exceptions.Exit(EXIT_BROKEN)
@@ -191,7 +192,7 @@ def _text(result: Result) -> str:
     return "\n".join(lines)
 
 
-def _json(result: Result, seed: int, root: Path) -> str:
+def _serialized(result: Result, seed: int, root: Path, output: str) -> str:
     rows = _rows(result)
     tree = {
         "passed": not result.faults,
@@ -202,7 +203,7 @@ def _json(result: Result, seed: int, root: Path) -> str:
         "problems": result.faults,
         "kept": str(root) if result.faults else None,
     }
-    return json.dumps(tree, indent=2)
+    return serialize(tree, output, indent=2)
 
 
 def _page(result: Result, command: str) -> str:
