@@ -6,7 +6,9 @@ import asyncio
 import json
 import os
 import re
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 EXIT_REFUSED: Final = 1
 EXIT_BAD_MANIFEST: Final = 2
 EXIT_NO_CLUSTER: Final = 3
+_WATCH_INTERVAL_S: Final = 1.0
 _COLUMNS: Final = (
     "NAME",
     "ID",
@@ -296,9 +299,16 @@ def _open(data_dir: Path) -> Layout:
 @click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data.")
 @click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace.")
 @OUTPUT
+@click.option("-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C.")
 @click.pass_context
 def status(
-    context: click.Context, data_dir: Path, cluster: str | None, namespace: str, output: str
+    context: click.Context,
+    data_dir: Path,
+    cluster: str | None,
+    namespace: str,
+    output: str,
+    *,
+    watch: bool,
 ) -> None:
     """Show the cluster and every member.
 
@@ -308,10 +318,35 @@ def status(
     data_given = context.get_parameter_source("data_dir") is click.core.ParameterSource.COMMANDLINE
     if cluster is not None and data_given:
         raise click.UsageError("--cluster is for Kubernetes and --data for this machine: give one")
-    tree = _remote_tree(cluster, namespace) if cluster is not None else _local_tree(data_dir)
-    if output != "table":
-        click.echo(serialize(tree, output, indent=2))
-        return
+
+    def read() -> dict[str, Any]:
+        return _remote_tree(cluster, namespace) if cluster is not None else _local_tree(data_dir)
+
+    if watch:
+        with suppress(KeyboardInterrupt):
+            _watch_status(read, output)
+    elif output == "table":
+        _print_status(read())
+    else:
+        click.echo(serialize(read(), output, indent=2))
+
+
+def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
+    """Print the status whenever it changes. JSON takes one line for each change."""
+    last = None
+    while True:
+        if (tree := read()) != last:
+            last = tree
+            if output == "table":
+                click.clear()  # does nothing if the output is not a terminal
+                _print_status(tree)
+                click.echo()
+            else:
+                click.echo(serialize(tree, output))
+        time.sleep(_WATCH_INTERVAL_S)
+
+
+def _print_status(tree: Mapping[str, Any]) -> None:
     shown = {k: tree.get(k) for k in ("mode", "epoch", "view", "primary")}
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())
     click.echo(f"{tree['namespace']}/{tree['cluster']}  {where}\n")

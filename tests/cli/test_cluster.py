@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -105,6 +106,32 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
     (tmp_path / "status.json").write_text(json.dumps(RESOURCE["status"]))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
     assert (result.exit_code, "is not a data directory of dwcp" in result.stderr) == (3, True)
+
+
+# A process that was started in the background inherits that SIGINT is ignored.
+INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + LOADED
+
+
+def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
+    def publish(view: int) -> None:
+        (tmp_path / "next").write_text(json.dumps({**RESOURCE["status"], "view": view}))
+        (tmp_path / "next").replace(tmp_path / "status.json")
+
+    supervisor = {"pid": os.getpid(), "started": psutil.Process().create_time()}
+    (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
+    publish(7)
+    words = ["status", "--watch", "-o", "json", "--data", str(tmp_path)]
+    command = [sys.executable, "-c", INTERRUPTIBLE, *words]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
+        assert watch.stdout is not None
+        try:
+            assert json.loads(watch.stdout.readline())["view"] == 7
+            publish(8)
+            assert json.loads(watch.stdout.readline())["view"] == 8
+            watch.send_signal(signal.SIGINT)
+            assert (watch.wait(30), watch.stdout.read()) == (0, b"")
+        finally:
+            watch.kill()
 
 
 # --- Kubernetes --------------------------------------------------------------------------------
