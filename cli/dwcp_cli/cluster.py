@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -221,7 +222,7 @@ def _detach(
     )
     lock.release()
     try:
-        status = wait_available(layout, supervisor, timeout_s)
+        status = wait_available(layout, supervisor, timeout_s, partial(click.echo, err=True))
     except LocalError as error:
         _fail(str(error), EXIT_REFUSED)
     except KeyboardInterrupt:

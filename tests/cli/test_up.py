@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -311,5 +312,6 @@ def test_a_cluster_that_can_not_start_fails_with_its_log(cluster: Local) -> None
     assert failed.returncode == 1
     assert "was not available within 15 s" in failed.stderr
     assert "quickstart-1 stopped (exit code 78)" in failed.stderr
+    assert re.search(r"\d s left.*not ready: .*quickstart-1, quickstart-2", failed.stderr)
     assert "lost-identity" in failed.stderr
     assert set(cluster.pids().values()) == {None}, "what was started is stopped"

@@ -42,6 +42,7 @@ from dwcp_operator.status.cluster_status import is_available
 DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
 POLL_S: Final = 0.05
+PROGRESS_S: Final = 3.0
 
 Emit = Callable[[str], None]
 
@@ -145,8 +146,12 @@ async def run_here(
 ) -> None:
     """Supervise in this process until a signal. Raises StartFailedError after `timeout_s`."""
     available = asyncio.Event()
+    deadline = time.monotonic() + timeout_s
+    latest: ClusterStatus | None = None
 
     def on_status(status: ClusterStatus) -> None:
+        nonlocal latest
+        latest = status
         if is_available(status) and not available.is_set():
             available.set()
             on_available(status)
@@ -161,7 +166,13 @@ async def run_here(
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
     try:
-        await asyncio.wait({run, waits}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        while (left_s := deadline - time.monotonic()) > 0:
+            done, _ = await asyncio.wait(
+                {run, waits}, timeout=min(left_s, PROGRESS_S), return_when=asyncio.FIRST_COMPLETED
+            )
+            if done or available.is_set():
+                break
+            emit(_progress(latest, deadline))
         if not available.is_set() and not run.done():
             supervisor.stop()
             await run
@@ -198,14 +209,21 @@ def start_detached(
 
 
 def wait_available(
-    layout: Layout, supervisor: subprocess.Popen[bytes], timeout_s: float
+    layout: Layout,
+    supervisor: subprocess.Popen[bytes],
+    timeout_s: float,
+    emit: Emit = lambda _: None,
 ) -> ClusterStatus:
     """Wait until the supervisor says Available; else stop it. Raises StartFailedError."""
     deadline = time.monotonic() + timeout_s
+    report_at = time.monotonic() + PROGRESS_S
     while time.monotonic() < deadline:
         status = read_status(layout)
         if status is not None and is_available(status):
             return status
+        if time.monotonic() >= report_at:
+            report_at = time.monotonic() + PROGRESS_S
+            emit(_progress(status, deadline))
         if supervisor.poll() is not None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
@@ -223,6 +241,16 @@ def wait_gateway(layout: Layout, port: int) -> bool:
             return True
         time.sleep(POLL_S)
     return False
+
+
+def _progress(status: ClusterStatus | None, deadline: float) -> str:
+    """Describe which members the start is waiting for, and how much time is left."""
+    line = f"waiting for a quorum ({max(0, deadline - time.monotonic()):.0f} s left)"
+    if status is None or not status.members:
+        return line
+    missing = [member.name for member in status.members if not member.ready]
+    line += f": {len(status.members) - len(missing)} of {len(status.members)} members are ready"
+    return f"{line}; not ready: {', '.join(missing)}" if missing else line
 
 
 def _too_slow(timeout_s: float) -> str:
