@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 EXIT_REFUSED: Final = 1
 EXIT_BAD_MANIFEST: Final = 2
 EXIT_NO_CLUSTER: Final = 3
+DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
 _WATCH_INTERVAL_S: Final = 1.0
 _COLUMNS: Final = (
     "NAME",
@@ -137,6 +138,11 @@ def up(
     from dwcp_operator.local.control import run_here
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
 
+    # With --data, a missing directory is more likely a typo or a disk that is not mounted.
+    source = click.get_current_context().get_parameter_source("data_dir")
+    if file is None and source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
+        click.echo(f"Creating a cluster with four members in {data_dir}.")
+        file = DEFAULT_MANIFEST
     try:
         layout, lock = _prepare(file, data_dir)
     except AlreadyRunningError as running:

@@ -31,6 +31,7 @@ import yaml
 from dwcp import errors
 from dwcp.calls import prefix_end
 from dwcp.client import Client
+from dwcp_cli.cluster import DEFAULT_MANIFEST
 from dwcp_operator.local.control import look
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import last_lines
@@ -348,8 +349,8 @@ async def run(cluster: Cluster) -> list[tuple[str, str]]:
     "--file",
     "file",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    default=Path("examples/quickstart.yaml"),
-    show_default=True,
+    default=DEFAULT_MANIFEST,
+    show_default="four members",
     help="The manifest of the cluster to show.",
 )
 def demo(file: Path) -> None:

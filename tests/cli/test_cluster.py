@@ -16,7 +16,8 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp_cli.cluster import down, status, up
+from dwcp_cli.cluster import DEFAULT_MANIFEST, down, status, up
+from dwcp_operator.resource.manifest import load_manifest
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
 
@@ -32,6 +33,11 @@ def test_a_bad_manifest_says_what_to_write_and_makes_nothing(tmp_path: Path) -> 
     assert result.exit_code == 2
     assert result.stderr == f"Error: {manifest}:6: spec.replicas=5 is not 3f+1: use 4 or 7\n"
     assert not (tmp_path / "d").exists()
+
+
+def test_the_default_cluster_is_the_one_of_the_tutorial() -> None:
+    example = Path(__file__).parents[2] / "examples" / "quickstart.yaml"
+    assert load_manifest(DEFAULT_MANIFEST) == load_manifest(example)
 
 
 def test_a_missing_manifest(tmp_path: Path) -> None:

@@ -127,6 +127,12 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     assert "blue" in cluster.ok("get", "colour")
 
 
+def test_up_needs_no_manifest(cluster: Local, tmp_path: Path) -> None:
+    cluster.root = tmp_path / ".dwcp"
+    subprocess.run([*cluster.command, "up", "--detach"], cwd=tmp_path, check=True, timeout=90)
+    assert sorted(cluster.pids()) == [f"quickstart-{i}" for i in range(4)]
+
+
 def test_a_gateway_for_etcds_clients_runs_beside_the_cluster(cluster: Local) -> None:
     port = free_port()
 
