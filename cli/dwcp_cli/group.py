@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from typing import Final
 
 import click
+from click.shell_completion import CompletionItem
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,7 @@ COMMANDS: Final = {
         "dwcp_cli.torture.command", "torture", "Test a throw-away cluster with random faults."
     ),
     "sim": Lazy("dwcp_cli.sim", "sim", "Run the simulator, or replay a seed."),
+    "completion": Lazy("dwcp_cli.completion", "completion", "Set up tab completion in your shell."),
 }
 
 
@@ -89,6 +91,12 @@ class LazyGroup(click.Group):
         rows = [(name, COMMANDS[name].short_help) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete a command's name or an option, without loading any command."""
+        names = (name for name in self.list_commands(ctx) if name.startswith(incomplete))
+        commands = [CompletionItem(name, help=COMMANDS[name].short_help) for name in names]
+        return commands + click.Command.shell_complete(self, ctx, incomplete)
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})

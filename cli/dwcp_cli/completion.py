@@ -1,0 +1,21 @@
+"""`dwcp completion`: tab completion for bash, zsh and fish."""
+
+from __future__ import annotations
+
+import click
+from click.shell_completion import get_completion_class
+
+
+@click.command()
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(context: click.Context, shell: str) -> None:
+    """Print a script that completes commands and options when you press Tab.
+
+    To use it, add `source <(dwcp completion bash)` to ~/.bashrc. For zsh, add
+    `source <(dwcp completion zsh)` to ~/.zshrc, after compinit. For fish, add
+    `dwcp completion fish | source` to ~/.config/fish/config.fish.
+    """
+    script = get_completion_class(shell)
+    assert script is not None, f"click supports {shell}"
+    click.echo(script(context.find_root().command, {}, "dwcp", "_DWCP_COMPLETE").source())

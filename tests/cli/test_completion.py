@@ -1,0 +1,29 @@
+"""Tab completion, in a real bash."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PRESS_TAB = """
+eval "$(dwcp completion bash)"
+COMP_WORDS=(dwcp "$@")
+COMP_CWORD=$#
+_dwcp_completion dwcp
+echo "${COMPREPLY[@]}"
+"""
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [("sta", "status"), ("--v", "--version"), ("lease list -o y", "yaml")],
+)
+def test_bash_completes(typed: str, offered: str) -> None:
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    command = ["bash", "-c", PRESS_TAB, "bash", *typed.split()]
+    found = subprocess.check_output(command, env={**os.environ, "PATH": path}, text=True)
+    assert found.strip() == offered
