@@ -10,6 +10,8 @@ from typing import Final
 import click
 from click.shell_completion import CompletionItem
 
+from dwcp_cli.examples import add_examples
+
 
 @dataclass(frozen=True, slots=True)
 class Lazy:
@@ -84,6 +86,7 @@ class LazyGroup(click.Group):
         lazy = COMMANDS[cmd_name]
         command = getattr(import_module(lazy.module), lazy.attribute)
         assert isinstance(command, click.Command), f"{lazy} is not a command"
+        add_examples(cmd_name, command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -35,7 +35,7 @@ data, but names of hosts, clients and members. Look through the files before you
 """
 
 
-@click.command(epilog="Example: dwcp report --to bug.tar.gz")
+@click.command()
 @click.option(
     "--data",
     "data_dir",

@@ -37,7 +37,7 @@ class Speed:
     commit_ms: float | None
 
 
-@click.command(epilog="Example: dwcp top --data .dwcp")
+@click.command()
 @click.option(
     "--data",
     "data_dir",

@@ -1,0 +1,99 @@
+"""The examples that `--help` shows. A test checks that every command has a valid one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Final
+
+import click
+
+EXAMPLES: Final[dict[str, list[str]]] = {
+    "up": ["# creates four members in ./.dwcp, or starts them again", "-f cluster.yaml --detach"],
+    "down": ["--data ./staging"],
+    "restart": ["--timeout 300"],
+    "scale": ["--replicas 7"],
+    "status": ["--watch", "--cluster quickstart -n prod -o yaml"],
+    "top": ["--data ./staging"],
+    "put": ["greeting hello", "workers/a busy --lease 694d7a1c"],
+    "get": ["greeting", "config/ --prefix -o json  # keys and values in base64"],
+    "del": ["greeting", "cache/ --prefix"],
+    "watch": ["config/ --prefix", "greeting --rev 2 --count 1"],
+    "doc": ["edit notes --append body=Hello", "get notes"],
+    "doc conflicts": ["notes"],
+    "doc edit": ["notes --set 'title=\"Plan\"' --append body=Hello"],
+    "doc get": ["notes"],
+    "doc history": ["notes"],
+    "doc settle": ["notes title '\"Final plan\"'"],
+    "doc strategies": [""],
+    "doc token": ["notes"],
+    "doc watch": ["notes"],
+    "lease": ["grant 60", "list"],
+    "lease grant": ["60"],
+    "lease keep-alive": ["694d7a1c"],
+    "lease list": ["-o json"],
+    "lease revoke": ["694d7a1c"],
+    "lease timetolive": ["694d7a1c --keys"],
+    "bench": ["write --clients 64 --seconds 10"],
+    "gateway": ["--listen 127.0.0.1:12379"],
+    "gateway-user": ["ann --client web >> users"],
+    "migrate": ["--from http://etcd.example:2379"],
+    "migrate compare": [""],
+    "migrate cut-over": [""],
+    "migrate finish": [""],
+    "migrate proxy": ["--from http://etcd.example:2379 --listen 127.0.0.1:12379"],
+    "migrate reads": ["10"],
+    "migrate roll-back": [""],
+    "migrate status": ["--control 127.0.0.1:2378"],
+    "admin": ["replace quickstart-1"],
+    "admin add": ["3"],
+    "admin anchor": ["> anchor.json"],
+    "admin client": ["list"],
+    "admin client add": ["web --read web/ --write web/"],
+    "admin client export": ["web ./web-client"],
+    "admin client list": ["-o yaml"],
+    "admin client revoke": ["web"],
+    "admin client rotate-key": ["web"],
+    "admin force-mode": ["internet", "release"],
+    "admin refresh": [""],
+    "admin remove": ["quickstart-4 quickstart-5 quickstart-6"],
+    "admin replace": ["quickstart-1"],
+    "admin rotate-key": ["quickstart-1"],
+    "verify-chain": ["--anchor anchor.json"],
+    "backup": ["create --to ./backups"],
+    "backup create": ["--to ./backups --keep 7"],
+    "backup serve": ["demo.dwcpbackup --genesis $GENESIS_HASH"],
+    "backup verify": ["demo.dwcpbackup"],
+    "recover": ["--to ./new  # only shows what would be lost", "--to ./new --lose-above 1042"],
+    "evidence": ["--export proofs.json"],
+    "evidence verify": ["proofs.json --anchor anchor.json"],
+    "links": ["-o json"],
+    "report": ["--to bug.tar.gz"],
+    "predict": ["-f sites.yaml"],
+    "demo": [""],
+    "torture": ["--minutes 5 --seed 7"],
+    "sim": ["--seed 7", "--seed 7 --shrink"],
+    "sim campaign": ["--seconds 60"],
+    "sim explore": ["--long"],
+    "sim latency": [""],
+    "sim planted": [""],
+    "completion": ["bash > dwcp.bash"],
+}
+"""For each command, the arguments of its examples."""
+
+
+def walk(name: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    """Yield a command and all its subcommands with their full names, such as `lease grant`."""
+    yield name, command
+    if isinstance(command, click.Group):
+        for word, subcommand in sorted(command.commands.items()):
+            yield from walk(f"{name} {word}", subcommand)
+
+
+@cache  # adds them only once
+def add_examples(name: str, command: click.Command) -> None:
+    """Add the examples to the help of a command and of its subcommands."""
+    for path, one in walk(name, command):
+        if lines := [f"  dwcp {path} {words}".rstrip() for words in EXAMPLES.get(path, [])]:
+            # click does not wrap a paragraph that starts with \b.
+            one.epilog = "\n".join(["\b", "Examples:", *lines, "", one.epilog or ""]).rstrip()

@@ -1,0 +1,55 @@
+"""The help of every command shows an example, and the command accepts its arguments."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from dwcp_cli.examples import EXAMPLES, walk
+from dwcp_cli.group import COMMANDS, dwcp
+
+FILES = ("anchor.json", "cluster.yaml", "demo.dwcpbackup", "proofs.json", "sites.yaml")
+
+
+def parse(line: str) -> None:
+    """Check the options and arguments of a command line, without running the command."""
+    line = line.partition(" >")[0].replace("$GENESIS_HASH", "5d" * 32)
+    _, *words = shlex.split(line, comments=True)
+    command: click.Command | None = dwcp
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        command = command.get_command(click.Context(command), words.pop(0))
+    if command is None:
+        raise click.UsageError(f"no such command: {line}")
+    command.make_context("dwcp", words).close()
+
+
+def test_every_command_has_an_example() -> None:
+    context = click.Context(dwcp)
+    paths = {path for name in COMMANDS for path, _ in walk(name, dwcp.get_command(context, name))}
+    assert paths == EXAMPLES.keys(), "update cli/dwcp_cli/examples.py"
+
+
+@pytest.mark.parametrize("path", EXAMPLES)
+def test_the_help_shows_valid_examples(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("backups").mkdir()
+    for name in FILES:
+        Path(name).touch()
+    _, shown = CliRunner().invoke(dwcp, [*path.split(), "--help"]).stdout.split("Examples:")
+    lines = re.findall(r"^    (dwcp .*)", shown, re.MULTILINE)
+    assert len(lines) == len(EXAMPLES[path]) > 0
+    for line in lines:
+        parse(line)
+
+
+@pytest.mark.parametrize("line", ["dwcp put a", "dwcp get a --all", "dwcp lease renew 1"])
+def test_a_wrong_example_is_noticed(line: str) -> None:
+    with pytest.raises(click.UsageError):
+        parse(line)
