@@ -92,7 +92,10 @@ docs: setup-dev ## build the documentation site into build/site
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
-generate: setup-dev ## regenerate CRDs, reference pages, traces and latency tables
+reference: setup-dev ## write the reference pages for commands, metrics and errors
+	@$(BIN)/python -m tools.reference
+
+generate: reference ## regenerate CRDs, reference pages, traces and latency tables
 	@$(BIN)/python -m dwcp_operator.resource.crds > crds/dwcpclusters.yaml
 	@cp crds/dwcpclusters.yaml charts/dwcp-crds/files/dwcpclusters.yaml
 	@$(BIN)/python -m dwcp_operator.resource.crds backups > crds/dwcpbackups.yaml
@@ -104,4 +107,4 @@ generate: setup-dev ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/core/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long sim model docs generate
+.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long sim model docs generate reference

@@ -1,0 +1,144 @@
+"""Write the reference pages for commands, metrics and errors from the code (`make reference`)."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+import grpc
+from prometheus_client import CollectorRegistry
+from prometheus_client.metrics import MetricWrapperBase
+
+from dwcp import errors
+from dwcp.gateway.metrics import GatewayMetrics
+from dwcp.wire.operations import Failure
+from dwcp_cli.data import EXIT_HELP
+from dwcp_cli.examples import walk
+from dwcp_cli.group import COMMANDS, dwcp
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.store import failures
+
+FOLDER: Final = Path(__file__).resolve().parent.parent / "docs" / "reference"
+ADVICE: Final = {
+    failures.KEY_NOT_PROVIDED: "Use a key that is not empty.",
+    failures.KEY_NOT_FOUND: "Create the key before you use `ignore_value` or `ignore_lease`.",
+    failures.VALUE_PROVIDED: "Send no value with `ignore_value`.",
+    failures.LEASE_PROVIDED: "Send no lease with `ignore_lease`.",
+    failures.TOO_MANY_OPERATIONS: "Split the transaction.",
+    failures.DUPLICATE_KEY: "Change each key only once in a transaction.",
+    failures.PERMISSION_DENIED: "Check the client's rights in `spec.access`.",
+    failures.LEASE_NOT_FOUND: "The lease may have expired. Grant a new one.",
+    failures.NO_SPACE: "Delete keys that you don't need, and compact the history.",
+    failures.LEASE_EXISTS: "Use another ID, or 0 to let the cluster choose.",
+    failures.COMPACTED: "Read the current keys, and continue from that revision.",
+    failures.FUTURE_REVISION: "Use a revision that this cluster has returned.",
+    failures.TTL_TOO_LARGE: "Use a shorter time to live.",
+    failures.CORRUPT: "Find out who raised the CORRUPT alarm, then run `etcdctl alarm disarm`.",
+    failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
+}
+
+
+def commands_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with every command's help."""
+    yield "# Commands"
+    yield "This page shows the `--help` of every command. `kubectl dwcp` runs the same program."
+    rows = ((f"[`{name}`](#dwcp-{name})", lazy.short_help) for name, lazy in COMMANDS.items())
+    yield _table(("command", "description"), rows)
+    for name in COMMANDS:
+        top = dwcp.get_command(click.Context(dwcp), name)
+        assert top is not None, f"{name} is installed"
+        for path, command in walk(name, top):
+            context = click.Context(
+                command, info_name=f"dwcp {path}", terminal_width=88, help_option_names=[]
+            )
+            yield f"{'##' if command is top else '###'} dwcp {path}"
+            yield f"```text\n{command.get_help(context)}\n```"
+
+
+def metrics_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with all Prometheus metrics."""
+    replica = ReplicaMetrics()
+    replica.committed(0.0)  # some metrics appear only after the first request
+    yield "# Metrics"
+    yield (
+        "Each process serves its metrics at `/metrics`, in Prometheus format. A metric with\n"
+        "labels appears once it has a value. See also the [alerts](../how-to/alerts.md)."
+    )
+    for title, port, registry in (
+        ("Replica", "On the client port.", replica.registry),
+        ("Gateway", "On the port of etcd's API, and on `--probes`.", GatewayMetrics().registry),
+        ("Operator", "On port 8080.", OperatorMetrics()._registry),
+    ):
+        yield from (f"## {title}", port)
+        yield _table(("metric", "type", "labels", "description"), sorted(_metrics(registry)))
+
+
+def _metrics(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
+    # prometheus_client has no public way to get the labels of a metric without samples.
+    for collector in registry._collector_to_names:
+        declared = collector._labelnames if isinstance(collector, MetricWrapperBase) else ()
+        for metric in collector.collect():
+            labels = set(declared).union(*(sample.labels for sample in metric.samples)) - {"le"}
+            name = metric.name + ("_total" if metric.type == "counter" else "")
+            shown = ", ".join(f"`{label}`" for label in sorted(labels))
+            yield f"`{name}`", metric.type, shown, metric.documentation
+
+
+def errors_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with error messages, exceptions and exit codes."""
+    yield "# Errors"
+    yield "## Refused operations"
+    yield (
+        "An operation that fails with one of these messages has changed nothing. See also the\n"
+        "store's [limits](../concepts/store.md), and [etcd's API](etcd-api.md) for the gateway."
+    )
+    codes = {code.value[0]: code.name for code in grpc.StatusCode}
+    found = [value for value in vars(failures).values() if isinstance(value, Failure)]
+    rows = ((f"`{f.message}`", f"{f.code} {codes[f.code]}", ADVICE[f]) for f in found)
+    yield _table(("message", "gRPC code", "what to do"), rows)
+    yield "## Python exceptions"
+    yield "The client raises these exceptions from `dwcp.errors`."
+    yield _table(("exception", "base class", "description"), _exceptions())
+    yield "## Exit codes"
+    yield (
+        "`dwcp put`, `get`, `del`, `watch` and `lease` exit with these codes. Other\n"
+        "[commands](cli.md) and [replicas](replica.md) have their own."
+    )
+    yield _table(("code", "meaning"), re.findall(r"(\d+):? ([^;.]+)", EXIT_HELP))
+
+
+def _exceptions() -> Iterator[tuple[str, ...]]:
+    for name, kind in vars(errors).items():
+        if isinstance(kind, type) and issubclass(kind, errors.DWCPError):
+            yield f"`{name}`", f"`{kind.__mro__[1].__name__}`", inspect.getdoc(kind) or ""
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    def line(cells: Sequence[str]) -> str:
+        return "| " + " | ".join(" ".join(c.split()).replace("|", r"\|") for c in cells) + " |"
+
+    return "\n".join([line(head), "|---" * len(head) + "|", *map(line, rows)])
+
+
+PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
+    "cli.md": commands_page,
+    "metrics.md": metrics_page,
+    "errors.md": errors_page,
+}
+
+
+def render(name: str) -> str:
+    """Return the text of one page."""
+    title, *paragraphs = PAGES[name]()
+    notice = "<!-- Generated from the code by `make reference`. Do not edit. -->"
+    return "\n\n".join([title, notice, *paragraphs]) + "\n"
+
+
+if __name__ == "__main__":
+    for page in PAGES:
+        (FOLDER / page).write_text(render(page), encoding="utf-8")
