@@ -92,6 +92,9 @@ docs: setup-dev ## build the documentation site into build/site
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
+release: setup ## build the wheel, charts, SBOM, release notes and checksums into dist; needs helm
+	@$(BIN)/python -m tools.release
+
 reference: setup-dev ## write the reference pages for commands, metrics and errors
 	@$(BIN)/python -m tools.reference
 
@@ -107,4 +110,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/core/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long sim model docs generate reference
+.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long sim model docs generate reference release

@@ -1,0 +1,71 @@
+"""The files of a release, and a cluster from nothing but the wheel."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import urllib.request
+import zipfile
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from replica.ports import free_port
+from tools import release
+
+CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
+
+
+def test_the_charts_have_the_version_of_the_package() -> None:
+    assert release.project_version() == version("dwcp")
+
+
+def test_the_notes_are_the_newest_section() -> None:
+    assert release.release_notes(CHANGELOG.format(""), "0.2.0") == "# DWCP 0.2.0\n\n- A page.\n"
+    preview = release.release_notes(CHANGELOG.format("- New."), "0.2.0")
+    assert preview == "# DWCP 0.2.0 with unreleased changes\n\n- New.\n"
+    with pytest.raises(SystemExit, match="add a section"):
+        release.release_notes(CHANGELOG.format(""), "0.3.0")
+
+
+def test_the_bill_of_materials_lists_what_users_run() -> None:
+    found = {c["name"]: c["purl"] for c in release.bill_of_materials("1")["components"]}
+    assert found["click"] == f"pkg:pypi/click@{version('click')}"
+    assert found["preact"].startswith("pkg:npm/preact@")
+    assert not {"pytest", "esbuild"} & found.keys()
+
+
+def test_sha256sum_accepts_the_checksums(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("content")
+    release.write_checksums(tmp_path)
+    subprocess.run(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=tmp_path, check=True)
+
+
+def test_the_wheel_contains_every_file_of_the_packages(tmp_path: Path) -> None:
+    command = ["git", "ls-files", "--", "client/dwcp", "cli/*/*", "operator/*/*", "replica/*/*"]
+    tracked = subprocess.check_output(command, cwd=release.ROOT, text=True).splitlines()
+    with zipfile.ZipFile(release.build_wheel(tmp_path)) as wheel:
+        assert "dwcp_cli/quickstart.yaml" in wheel.namelist()
+        assert {path.partition("/")[2] for path in tracked} <= set(wheel.namelist())
+
+
+@pytest.mark.e2e
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_the_wheel_runs_in_an_empty_environment(tmp_path: Path) -> None:
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    run = partial(subprocess.check_output, cwd=tmp_path, env=environment, text=True)
+    run([sys.executable, "-m", "venv", "venv"])
+    run(["venv/bin/pip", "install", release.build_wheel(tmp_path)])
+    dwcp, port = tmp_path / "venv" / "bin" / "dwcp", free_port()
+    try:
+        run([dwcp, "up", "--detach", "--gateway", str(port)])
+        run([dwcp, "put", "greeting", "hello"])
+        assert run([dwcp, "get", "greeting"]) == "greeting\nhello\n"
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/console/", timeout=30) as page:
+            assert b"<html" in page.read()
+    finally:
+        run([dwcp, "down"])
