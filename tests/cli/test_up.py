@@ -309,6 +309,20 @@ def test_the_foreground_stops_its_members_on_a_signal(
         process.wait(10)
 
 
+@pytest.mark.e2e
+def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: Local) -> None:
+    cluster.ok("up", "-f", str(MANIFEST), "--detach")
+    available = (cluster.root / "status.json").read_bytes()
+    cluster.ok("down")
+    (cluster.root / "status.json").write_bytes(available)
+    for i in (1, 2):
+        shutil.rmtree(cluster.root / "members" / f"quickstart-{i}")
+    failed = cluster.dwcp("up", "--timeout", "2s")
+    assert failed.returncode == 1
+    assert "waiting for a quorum" in failed.stdout
+    assert "Available. Try" not in failed.stdout
+
+
 def test_a_cluster_that_can_not_start_fails_with_its_log(cluster: Local) -> None:
     cluster.ok("up", "-f", str(MANIFEST), "--detach")
     cluster.ok("down")

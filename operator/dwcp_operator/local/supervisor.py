@@ -52,6 +52,7 @@ class Supervisor:
         self._leave_on_fault = leave_on_fault
         self._gateway = LocalGateway(layout, gateway_port, emit)
         self._processes = MemberProcesses(layout, emit)
+        forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
         self._platform = LocalPlatform(
             layout, self._processes, emit, allow_strategies=allow_strategies
         )
@@ -67,7 +68,6 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self.stop)
         file = open_layout(self._layout.root)[1]
-        forget_health(self._layout, file)
         me = psutil.Process(os.getpid())
         ours = SupervisorFile(pid=me.pid, started=me.create_time())
         replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
