@@ -67,7 +67,7 @@ test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, whic
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes docs/reference/reliability.md
 	@DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
 
-long: lint ## larger counts: mutated frames, document histories, new lives (over an hour)
+long: lint ## larger counts: mutated frames, document histories, simulated runs (over an hour)
 	@$(BIN)/pytest -q -n $(WORKERS) --timeout 600 -m long
 	@PYTHONPATH=tests $(BIN)/python -m replica.fuzz --frames 100000
 	@DWCP_FUZZ_FRAMES=100000 $(BIN)/pytest -q --timeout 36000 tests/client/gateway/test_rpc.py tests/client/gateway/test_server.py -k 'mutated or never'

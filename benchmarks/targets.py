@@ -1,4 +1,4 @@
-"""What the brief asked of each mode, beside what four processes do over links of such a length.
+"""The targets for each mode, beside what four processes do over links of such a length.
 
     PYTHONPATH=tests python benchmarks/targets.py --seconds 15 --write docs/concepts/modes.md
 
@@ -39,9 +39,9 @@ REQUEST_TIMEOUT_MS = 10_000
 
 @dataclass(frozen=True)
 class Target:
-    """What the brief promised of a mode: operations a second, and milliseconds for one.
+    """The target for a mode: operations a second, and milliseconds for one.
 
-    `most_ms` None: no bound. A rate or a time better than the brief's range meets it too.
+    `most_ms` None: no bound. A rate or a time better than the target's range meets it too.
     """
 
     words: str
@@ -142,7 +142,7 @@ def page(rows: list[Row], seconds: float, commit: str) -> str:
     )
     head = (
         "| mode | sites, protocol | round trip | 1 client | ops/s | "
-        f"{MANY} clients | errors | the brief | met |"
+        f"{MANY} clients | errors | our target | met |"
     )
     return "\n".join([about, "", head, "|" + "---|" * 9, *(row.line() for row in rows)])
 

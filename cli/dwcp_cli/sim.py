@@ -188,7 +188,7 @@ def campaign(
         raise click.UsageError("--short can only be combined with --seconds and --seed")
     from dwcp_replica.sim.campaign import campaign as run
     from dwcp_replica.sim.campaign import write_summary
-    from dwcp_replica.sim.events import LIVES_MIN
+    from dwcp_replica.sim.events import RUNS_MIN
 
     first = secrets.randbits(32) if seed is None else seed
     n = int(replicas) if replicas else None
@@ -217,7 +217,7 @@ def campaign(
             click.echo(f"{runs:7,} runs: {name}")
     if write is not None:
         write.write_text(write_summary(write.read_text(), summary, spent_s, begun_at))
-    is_complete = not (short or n or protocol) and summary.runs >= LIVES_MIN
+    is_complete = not (short or n or protocol) and summary.runs >= RUNS_MIN
     if is_complete and summary.never:
         click.echo(f"never happened in {summary.runs} runs: {'; '.join(summary.never)}", err=True)
     sys.exit(1 if summary.violations or (is_complete and summary.never) else 0)

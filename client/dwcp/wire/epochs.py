@@ -9,10 +9,10 @@
 | the slot's PREPARE, COMMIT | `SlotVote` |
 | the slot's VIEW-CHANGE | `SlotChange`, with the highest prepared certificate |
 | the epoch record with its q-certificate | `CertifiedRecord`, sent in `Records` |
-| READY | `Ready` |
+| READY | `EpochReady` |
 
 The slot's views start at 0. All of these messages are signed under the record of the epoch that
-ends, except `Ready`, which is signed under the new record.
+ends, except `EpochReady`, which is signed under the new record.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ class Records(Struct, frozen=True, array_like=True, tag="records"):
     records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]
 
 
-class Ready(Struct, frozen=True, array_like=True, tag="ready"):
+class EpochReady(Struct, frozen=True, array_like=True, tag="ready"):
     """A member holds the state at the start of `epoch` and takes part in it."""
 
     epoch: Count
@@ -266,7 +266,7 @@ EpochMessage = (
     | FetchValue
     | SlotValue
     | Records
-    | Ready
+    | EpochReady
     | FetchHistory
     | History
     | FetchEpoch

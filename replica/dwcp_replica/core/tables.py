@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire.epochs import (
+    EpochReady,
     FetchEpoch,
     FetchHistory,
     FetchValue,
@@ -19,9 +20,6 @@ from dwcp.wire.epochs import (
     SlotValue,
     SlotVote,
     SwitchProof,
-)
-from dwcp.wire.epochs import (
-    Ready as ReadyMessage,
 )
 from dwcp.wire.peer import (
     DoubleVote,
@@ -78,7 +76,7 @@ ENDINGS: Final[dict[type[Any], Handler]] = {
 KEEPERS: Final[dict[type[Any], Callable[[Keeper, Core, int, Any], None]]] = {
     FetchHistory: Keeper.on_fetch_history,
     History: Keeper.on_history,
-    ReadyMessage: Keeper.on_ready,
+    EpochReady: Keeper.on_ready,
     FetchEpoch: Keeper.on_fetch_epoch,
     FetchCheckpoint: Keeper.on_fetch_checkpoint,
     FetchState: Keeper.on_fetch_state,

@@ -212,7 +212,7 @@ class Wal:
         """The size of all segments in bytes."""
         return self._other_bytes + self.size_bytes
 
-    def begin_anew(self, records: Iterable[Record]) -> int:
+    def start_over(self, records: Iterable[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.
 
         Returns the segment's number. Earlier segments can be removed once the corresponding state
@@ -227,7 +227,7 @@ class Wal:
         return tail.header.segment
 
     def remove_before(self, segment: int, archive: Path) -> None:
-        """Delete the segments before this one, which must have been made by `begin_anew`.
+        """Delete the segments before this one, which must have been made by `start_over`.
 
         Their headers and election certificates are evidence and are copied to the archive first.
         Raises DiskFull, and then deletes nothing. Raises DiskFailure.

@@ -346,9 +346,9 @@ class Engine:
         """Complete the group that was filled; the next one begins to fill."""
         group, self._filling = self._filling, Ready()
         # the core's state now matches the end of this group exactly
-        anew = self._core.durable() if self._compactor.is_due(self._store) else None
+        replacement = self._core.durable() if self._compactor.is_due(self._store) else None
         self._releasing = True
-        await self._release(group, anew)
+        await self._release(group, replacement)
         self._releasing = False
 
     def _is_written(self) -> bool:
@@ -378,15 +378,15 @@ class Engine:
         written = [record.entry for record in group.persist if isinstance(record, EntryRecord)]
         return sum(len(entry.body) for entry in (*written, *group.apply)) <= LIGHT_BYTES_MAX
 
-    async def _release(self, group: Ready, anew: list[Record] | None) -> None:
+    async def _release(self, group: Ready, replacement: list[Record] | None) -> None:
         if group.persist:
             self._send_early(group)
             loop = asyncio.get_running_loop()
             await self._retry_if_disk_full(
                 lambda: loop.run_in_executor(self._disk, self._write, group.persist)
             )
-        if anew is not None:
-            await self._compactor.begin_anew(anew, self._checkpoints.saved, self._disk)
+        if replacement is not None:
+            await self._compactor.start_over(replacement, self._checkpoints.saved, self._disk)
         if group.send:
             self._effects.send(group.send)
         await self._execute(group.apply)

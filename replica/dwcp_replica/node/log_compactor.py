@@ -77,15 +77,15 @@ class LogCompactor:
         enough = max(self._log_bytes, self._state.snapshot_bytes) * self._spread
         return self._wal.total_bytes - self._kept_bytes >= enough
 
-    async def begin_anew(self, records: list[Record], saved: int, disk: Executor) -> None:
+    async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
         """Start a new segment with these records. `run` then makes the snapshot.
 
         The committed state is at `saved` or later. A full disk postpones the compaction.
         """
-        assert self._wal is not None, "only a log that is written begins anew"
+        assert self._wal is not None, "only a log that is written starts over"
         loop = asyncio.get_running_loop()
         try:
-            segment = await loop.run_in_executor(disk, self._wal.begin_anew, records)
+            segment = await loop.run_in_executor(disk, self._wal.start_over, records)
         except DiskFull as error:
             self._put_off(error)
         else:
@@ -105,7 +105,7 @@ class LogCompactor:
             self._copies.shutdown()  # waits for a copy that is under way
 
     async def _save(self, segment: int, saved: int, disk: Executor) -> None:
-        assert self._wal is not None, "begun anew"
+        assert self._wal is not None, "it has started over"
         loop = asyncio.get_running_loop()
         try:
             await loop.run_in_executor(self._copies, self._state.snapshot, saved)

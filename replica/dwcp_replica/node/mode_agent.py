@@ -46,10 +46,16 @@ class ModeAgent:
     """Joins links, log and core; lives on the event loop."""
 
     def __init__(
-        self, genesis: EpochRecord, signer: Callable[[], Signer], verifier: Verifier,
-        engine: Engine, store: Store, mesh: Mesh, metrics: ReplicaMetrics,
+        self,
+        genesis: EpochRecord,
+        signer: Callable[[], Signer],
+        verifier: Verifier,
+        engine: Engine,
+        store: Store,
+        mesh: Mesh,
+        metrics: ReplicaMetrics,
         features: frozenset[Feature] = USUAL,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._genesis = genesis
         self._features = features
         self._signer = signer
@@ -57,9 +63,14 @@ class ModeAgent:
         self._store = store
         self._metrics = metrics
         self.links = LinkWatch(
-            genesis.hash(), lambda: mesh.roster.members, signer, verifier, mesh.dialer, metrics,
+            genesis.hash(),
+            lambda: mesh.roster.members,
+            signer,
+            verifier,
+            mesh.dialer,
+            metrics,
             self._pace,
-        )  # fmt: skip
+        )
         mesh.measured = self.links.take
         self._mode = self.mode
         metrics.mode = self._mode.value

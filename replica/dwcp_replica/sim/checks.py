@@ -16,7 +16,7 @@ from msgspec import structs
 from dwcp.outcomes import Answered
 from dwcp.reply_checker import Lie
 from dwcp.wire.envelope import decode_results
-from dwcp.wire.epochs import Ready
+from dwcp.wire.epochs import EpochReady
 from dwcp.wire.operations import EnvelopeFailure, RangeRequest
 from dwcp.wire.peer import Append, Appended, Commit, PeerMessage, Prepare
 from dwcp.wire.query import Read, may_be_old
@@ -177,7 +177,7 @@ class Checker:
 
     def sent(self, host: Host, message: PeerMessage) -> None:
         """An honest member sends a message."""
-        if isinstance(message, Ready):
+        if isinstance(message, EpochReady):
             start = self._records[message.epoch].start_index
             if self._reached.get(host.me, 0) < start:
                 self._fail(host, f"promise: READY in epoch {message.epoch} without its start state")

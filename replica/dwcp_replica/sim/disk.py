@@ -34,21 +34,24 @@ class Disk:
         self.read_only = False
         self._full = False
         self._writing: list[Record] = []
-        self._anew: list[Record] = []
+        self._replacement: list[Record] = []
         self._parked: Callable[[], None] | None = None
         self._life = 0
 
     def write(
-        self, records: list[Record], done: Callable[[], None], anew: list[Record] | None = None
+        self,
+        records: list[Record],
+        done: Callable[[], None],
+        replacement: list[Record] | None = None,
     ) -> None:
         """Write records and call `done` when they are durable. Only one write runs at a time.
 
-        With `anew`, the log restarts with these records. They replace all earlier records, which
+        With `replacement`, the log restarts with these records instead of all earlier ones, which
         are removed once the new ones are durable.
         """
         assert not self.busy, "one group is being written"
         self.busy = True
-        self._anew = anew or []
+        self._replacement = replacement or []
         self._writing = records
         if self._full:
             self._parked = done
@@ -71,15 +74,15 @@ class Disk:
 
         Of the records being written, the first few may be on disk, or none.
         """
-        writing = len(self._writing) + len(self._anew)
+        writing = len(self._writing) + len(self._replacement)
         torn = self._random.randint(0, writing) if self._random.random() < 0.5 else 0
         if self._parked is None:
             self._store(self._writing[:torn])
-            self._store_anew(self._anew[: max(0, torn - len(self._writing))])
+            self._store_replacement(self._replacement[: max(0, torn - len(self._writing))])
         self._life += 1
         self.busy = False
         self._writing = []
-        self._anew = []
+        self._replacement = []
         self._parked = None
 
     def rot(self, *, tail: bool) -> None:
@@ -99,15 +102,15 @@ class Disk:
         if life != self._life:
             return
         self._store(self._writing)
-        if self._anew and not self.read_only:
+        if self._replacement and not self.read_only:
             self.records = []
-        self._store_anew(self._anew)
+        self._store_replacement(self._replacement)
         self._writing = []
-        self._anew = []
+        self._replacement = []
         self.busy = False
         done()
 
-    def _store_anew(self, records: list[Record]) -> None:
+    def _store_replacement(self, records: list[Record]) -> None:
         """Store records of a restarted log. They contain nothing new, so nobody is informed."""
         if not self.read_only:
             self.records += records

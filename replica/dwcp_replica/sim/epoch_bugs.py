@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire.chain import Header
-from dwcp.wire.epochs import Ready, SlotVote, slot_signing_bytes
+from dwcp.wire.epochs import EpochReady, SlotVote, slot_signing_bytes
 from dwcp.wire.peer import Prepare, vote_signing_bytes
 from dwcp_replica.core import empty_entries
 from dwcp_replica.core.chain import Branch
@@ -147,9 +147,9 @@ def ready_without_state(patches: Patches) -> None:
 
     def say_ready(self: Keeper, core: Core) -> None:
         if core.record.epoch and core.mute is None and not core.sealed and self.my_ready is None:
-            unsigned = Ready(core.record.epoch, core.me, bytes(64))
+            unsigned = EpochReady(core.record.epoch, core.me, bytes(64))
             sig = core.sign(unsigned.signing_bytes(core.membership.scope))
-            self.my_ready = Ready(core.record.epoch, core.me, sig)
+            self.my_ready = EpochReady(core.record.epoch, core.me, sig)
             self.ready.add(core.me)
             self._spread_ready(core, self.my_ready)
             self._count_ready(core)

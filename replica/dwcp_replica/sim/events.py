@@ -10,7 +10,7 @@ from typing import Final
 import dwcp_replica
 from dwcp_replica.core.coverage import REACHED
 
-LIVES_MIN: Final = 5000
+RUNS_MIN: Final = 5000
 """After this many runs, a campaign fails if an event has never happened."""
 _CALL: Final = re.compile(r'^ +sometimes\(\s*"([^"]+)"\s*\)$', re.MULTILINE)
 
@@ -22,7 +22,7 @@ def named() -> list[str]:
     return sorted(found)
 
 
-def count(lives: dict[str, int], reached: Iterable[str] = REACHED) -> None:
+def count(runs: dict[str, int], reached: Iterable[str] = REACHED) -> None:
     """Add one run to the count of each event that happened in it."""
     for name in reached:
-        lives[name] = lives.get(name, 0) + 1
+        runs[name] = runs.get(name, 0) + 1

@@ -362,8 +362,8 @@ class Host:
             if self._queue[0].persist:
                 self._send_early()
                 records = [record for ready in self._queue for record in ready.persist]
-                anew = self._begin_anew()
-                self.disk.write(records, partial(self._synced, len(self._queue)), anew)
+                replacement = self._start_over()
+                self.disk.write(records, partial(self._synced, len(self._queue)), replacement)
                 break
             self._release(self._queue.popleft())
         if life == self.life:
@@ -379,7 +379,7 @@ class Host:
             self.observer.sent(self, out.message)
             self._send(out)
 
-    def _begin_anew(self) -> list[Record] | None:
+    def _start_over(self) -> list[Record] | None:
         """From time to time, return records with which the log restarts, and take a snapshot."""
         if not self._saving_due or self.store.target is not None:
             return None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epochs import Ready, Seal, SlotChange, SlotProposal, SlotVote
+from dwcp.wire.epochs import EpochReady, Seal, SlotChange, SlotProposal, SlotVote
 from dwcp.wire.peer import (
     Append,
     CheckpointVote,
@@ -119,12 +119,12 @@ class Promises:
 
     def sent(self, message: PeerMessage, life: int, *, mute: bool) -> None:
         """The member sends a message. Raises BrokenPromiseError if it must not."""
-        if mute and isinstance(message, Seal | SlotVote | SlotChange | SlotProposal | Ready):
+        if mute and isinstance(message, Seal | SlotVote | SlotChange | SlotProposal | EpochReady):
             raise BrokenPromiseError(f"a mute replica signed {type(message).__name__}")
         epoch = epoch_of(message)
         if isinstance(message, LOG_VOTES) and epoch in self._sealed and not mute:
             raise BrokenPromiseError(f"signed {type(message).__name__} in sealed epoch {epoch}")
-        if isinstance(message, LOG_VOTES | SlotVote | SlotChange | Seal | Ready):
+        if isinstance(message, LOG_VOTES | SlotVote | SlotChange | Seal | EpochReady):
             self.spoke_in = max(self.spoke_in, epoch or 0)
         match message:
             case Seal():
@@ -142,7 +142,7 @@ class Promises:
                 held = self._accepted.get((message.epoch, message.view))
                 self._same(held, message.value.record.hash(), "slot proposal")
                 self._sealed_before(message.epoch)
-            case Ready():
+            case EpochReady():
                 if message.epoch not in self.begun:
                     raise BrokenPromiseError(f"READY in epoch {message.epoch} without its record")
             case _:

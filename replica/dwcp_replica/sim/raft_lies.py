@@ -138,7 +138,7 @@ class VotesForAll(Liar):
             bound = (last.term, last.index, last.hash())
         vote = Vote(self.record.epoch, request.term, *bound, self.me, bytes(64))
         signed = self.resigned(vote)
-        assert isinstance(signed, Vote), "a vote signed anew is a vote"
+        assert isinstance(signed, Vote), "a vote signed again is a vote"
         return signed
 
 
@@ -212,7 +212,7 @@ class GhostCandidate(VotesForAll):
         votes[vote.member] = VoteSig(vote.member, vote.sig)
         bound = (vote.last_term, vote.last_index, vote.last_hash)
         mine = self.resigned(Vote(self.record.epoch, vote.term, *bound, self.me, bytes(64)))
-        assert isinstance(mine, Vote), "a vote signed anew is a vote"
+        assert isinstance(mine, Vote), "a vote signed again is a vote"
         votes[self.me] = VoteSig(self.me, mine.sig)
         if len(votes) >= quorum(self.n):
             given = tuple(votes[m] for m in sorted(votes))

@@ -260,7 +260,7 @@ LED_TWICE: Final = Setting(
 REPLACED_AGAIN: Final = Setting(
     n=4,
     liars={},
-    faults=(*(Lose(m, 1, 1500, "Ready") for m in range(4)), Replace(3, 200), Refresh(600)),
+    faults=(*(Lose(m, 1, 1500, "EpochReady") for m in range(4)), Replace(3, 200), Refresh(600)),
 )
 """Another epoch begins before anybody knows that the members of the last one are ready."""
 

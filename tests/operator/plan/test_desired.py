@@ -94,7 +94,7 @@ def test_a_failed_step_without_rollback_stays_where_it_is() -> None:
     assert rollout(cluster(**BAD), story.status).template == cluster(**BAD).template
 
 
-def test_rollback_goes_to_what_ran_before_and_does_not_begin_anew() -> None:
+def test_rollback_goes_to_what_ran_before_and_does_not_start_over() -> None:
     good, bad = revision_of(**GOOD), revision_of(**BAD)
     story, steps = failed_story(**BACK)
     assert not [s for s in steps if type(s).__name__ == "RollMember"], "first it is written down"

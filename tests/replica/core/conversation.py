@@ -16,6 +16,7 @@ import msgspec
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_batch, envelope_signing_bytes
 from dwcp.wire.epochs import (
     CertifiedRecord,
+    EpochReady,
     Panic,
     Records,
     Seal,
@@ -24,7 +25,6 @@ from dwcp.wire.epochs import (
     SlotProposal,
     SlotVote,
 )
-from dwcp.wire.epochs import Ready as ReadyMessage
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.peer import (
     Append,
@@ -484,7 +484,7 @@ def describe_ending(message: PeerMessage) -> str:
             return f" v{message.view} {'prepared' if message.prepared else 'nothing'}"
         case Records(records):
             return f" {' '.join(describe_epoch(one) for one in records)}"
-        case ReadyMessage() | SwitchRequest() | Panic():
+        case EpochReady() | SwitchRequest() | Panic():
             return f" e{message.epoch} of {message.member}"
     return ""
 

@@ -24,7 +24,7 @@ def written(path: Path) -> tuple[Wal, int]:
     for number in range(1, 37):
         wal.append([entry(number)])
         wal.sync()
-    return wal, wal.begin_anew([entry(35), entry(36)])
+    return wal, wal.start_over([entry(35), entry(36)])
 
 
 def test_what_is_left_is_what_the_log_began_anew_with(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_headers_of_what_was_removed_stay(tmp_path: Path) -> None:
     wal.remove_before(segment, tmp_path / "archive")
     for number in range(37, 60):
         wal.append([entry(number)])
-    wal.remove_before(wal.begin_anew([entry(59)]), tmp_path / "archive")
+    wal.remove_before(wal.start_over([entry(59)]), tmp_path / "archive")
     kept = [header for one in read_archive(tmp_path / "archive") for header in one.headers]
     wanted = {entry(number).entry.header for number in range(1, 60)}
     assert set(kept) == wanted

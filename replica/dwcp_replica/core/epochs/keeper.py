@@ -17,10 +17,10 @@ from dwcp.wire.envelope import batch_digest, decode_batch
 from dwcp.wire.epochs import (
     CertifiedRecord,
     EpochBound,
+    EpochReady,
     FetchEpoch,
     FetchHistory,
     History,
-    Ready,
     Records,
 )
 from dwcp.wire.peer import PeerMessage, Status
@@ -74,7 +74,7 @@ class Keeper:
         self.early = Early(self.budget)
         self.ahead: dict[int, int] = {}
         self.ready: set[int] = set()
-        self.my_ready: Ready | None = None
+        self.my_ready: EpochReady | None = None
         self.retired = False
         self.decided: list[CertifiedRecord] = []
         self._fetch_ms: int | None = None
@@ -277,19 +277,19 @@ class Keeper:
             return
         if self.my_ready is not None or self.applied < core.record.start_index:
             return
-        unsigned = Ready(core.record.epoch, core.me, bytes(64))
+        unsigned = EpochReady(core.record.epoch, core.me, bytes(64))
         sig = core.sign(unsigned.signing_bytes(core.membership.scope))
-        self.my_ready = Ready(core.record.epoch, core.me, sig)
+        self.my_ready = EpochReady(core.record.epoch, core.me, sig)
         self._spread_ready(core, self.my_ready)
         self.ready.add(core.me)
         self._count_ready(core)
 
-    def _spread_ready(self, core: Core, mine: Ready) -> None:
+    def _spread_ready(self, core: Core, mine: EpochReady) -> None:
         core.broadcast(mine)
         for place in self._outside():
             core.send(OUTSIDERS + place, mine)
 
-    def on_ready(self, core: Core, sender: int, message: Ready) -> None:
+    def on_ready(self, core: Core, sender: int, message: EpochReady) -> None:
         """Count a member's READY."""
         signed = message.signing_bytes(core.membership.scope)
         if not core.membership.signed(message.member, signed, message.sig):

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire.epochs import (
+    EpochReady,
     FetchValue,
     Panic,
     Panics,
-    Ready,
     Seal,
     SlotChange,
     SlotProposal,
@@ -74,7 +74,7 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
             SlotVote,
             SlotChange,
             FetchValue,
-            Ready,
+            EpochReady,
             SwitchRequest,
             AdminSwitch,
             ClientsOrder,
