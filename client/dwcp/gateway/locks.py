@@ -21,6 +21,8 @@ from dwcp.wire.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     KeyValue,
+    LeaseGrantRequest,
+    LeaseGrantResponse,
     PutRequest,
     RangeRequest,
     RangeResponse,
@@ -33,11 +35,13 @@ UNKNOWN: Final = 2
 NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"
 SESSION_EXPIRED: Final = "mutex: session is expired"
+SESSION_TTL_S: Final = 60
+"""Of the lease for a caller that brings none, as in etcd. Nobody renews it."""
 
 
 async def acquire(backend: Backend, m: lock.LockRequest) -> lock.LockResponse:
     """Lock.Lock: waits until the lock is this lease's."""
-    key, _, revision = await _take(backend, m.name, m.lease, b"")
+    key, _, revision = await _take(backend, m.name, m.lease or await _new_lease(backend), b"")
     return lock.LockResponse(header=backend.header(revision), key=key)
 
 
@@ -49,8 +53,9 @@ async def release(backend: Backend, m: lock.UnlockRequest) -> lock.UnlockRespons
 
 async def campaign(backend: Backend, m: election.CampaignRequest) -> election.CampaignResponse:
     """Election.Campaign: waits until this lease's candidate is elected."""
-    key, created, revision = await _take(backend, m.name, m.lease, m.value)
-    leader = election.LeaderKey(name=m.name, key=key, rev=created, lease=m.lease)
+    lease = m.lease or await _new_lease(backend)
+    key, created, revision = await _take(backend, m.name, lease, m.value)
+    leader = election.LeaderKey(name=m.name, key=key, rev=created, lease=lease)
     return election.CampaignResponse(header=backend.header(revision), leader=leader)
 
 
@@ -96,6 +101,12 @@ async def observe(
                         header=backend.header(revision), kv=key_value(found)
                     )
         return
+
+
+async def _new_lease(backend: Backend) -> int:
+    """Callers are told apart by their leases: without one, all would hold the lock at once."""
+    _, granted = await backend.ask(LeaseGrantRequest(SESSION_TTL_S, 0), LeaseGrantResponse)
+    return granted.id
 
 
 async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tuple[bytes, int, int]:

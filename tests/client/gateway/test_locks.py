@@ -1,0 +1,33 @@
+"""Locks and elections for callers that bring no lease."""
+
+from __future__ import annotations
+
+import asyncio
+
+from client.gateway.running import running
+from dwcp.gateway import locks
+from dwcp.gateway.proto import election_pb2 as election
+from dwcp.gateway.proto import lock_pb2 as lock
+from replica.waiting import in_loop
+
+
+@in_loop
+async def test_a_lock_without_a_lease_keeps_others_out() -> None:
+    async with running() as found, asyncio.timeout(30):
+        request = lock.LockRequest(name=b"door")
+        first = await locks.acquire(found.backend, request)
+        async with found.client.watch("door/", "door0") as waiters:
+            waiting = asyncio.create_task(locks.acquire(found.backend, request))
+            await anext(waiters)
+        released = await locks.release(found.backend, lock.UnlockRequest(key=first.key))
+        second = await waiting
+        assert second.key != first.key
+        assert second.header.revision >= released.header.revision
+
+
+@in_loop
+async def test_a_candidate_without_a_lease_gets_one() -> None:
+    async with running() as found:
+        elected = await locks.campaign(found.backend, election.CampaignRequest(name=b"post"))
+        await found.client.lease_revoke(elected.leader.lease)
+        assert (await found.client.range("post/", "post0")).count == 0
