@@ -24,6 +24,7 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
     PutResponse,
+    RangeRequest,
     TxnResponse,
 )
 
@@ -36,6 +37,7 @@ async def get(backend: Backend, m: pb.RangeRequest) -> pb.RangeResponse:
 
 async def put(backend: Backend, m: pb.PutRequest) -> pb.PutResponse:
     """KV.Put."""
+    await _check_lease(backend, m.lease)
     header, result = await backend.ask(messages.put_of(m), PutResponse)
     return messages.put_response(result, backend.header(header.revision))
 
@@ -67,13 +69,8 @@ async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
 
 
 async def revoke(backend: Backend, m: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
-    """Lease.LeaseRevoke: the user must be allowed to delete the keys that go with it."""
-    if backend.user is not None:
-        _, found = await backend.ask(
-            LeaseTimeToLiveRequest(m.ID, keys=True), LeaseTimeToLiveResponse
-        )
-        for key in found.keys:
-            backend.check(DeleteRangeRequest(key))
+    """Lease.LeaseRevoke."""
+    await _check_lease(backend, m.ID)
     header, _ = await backend.ask(LeaseRevokeRequest(m.ID), LeaseRevokeResponse)
     return pb.LeaseRevokeResponse(header=backend.header(header.revision))
 
@@ -92,9 +89,11 @@ async def keep_alive(
 async def time_to_live(
     backend: Backend, m: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
-    """Lease.LeaseTimeToLive."""
+    """Lease.LeaseTimeToLive: the user must be allowed to read the keys that it lists."""
     asked = LeaseTimeToLiveRequest(m.ID, m.keys)
     header, result = await backend.ask(asked, LeaseTimeToLiveResponse)
+    for key in result.keys:
+        backend.check(RangeRequest(key))
     return pb.LeaseTimeToLiveResponse(
         header=backend.header(header.revision), ID=result.id, TTL=result.ttl,
         grantedTTL=result.granted_ttl, keys=result.keys,
@@ -108,3 +107,14 @@ async def leases(backend: Backend, _m: pb.LeaseLeasesRequest) -> pb.LeaseLeasesR
         header=backend.header(header.revision),
         leases=[pb.LeaseStatus(ID=lease) for lease in result.leases],
     )
+
+
+async def _check_lease(backend: Backend, lease: int) -> None:
+    """Refuse a lease that has keys which the user may not write."""
+    if not lease or backend.user is None or backend.accounts is None:
+        return
+    if not backend.accounts.accounts.is_root(backend.user):
+        asked = LeaseTimeToLiveRequest(lease, keys=True)
+        _, found = await backend.ask(asked, LeaseTimeToLiveResponse)
+        for key in found.keys:
+            backend.check(DeleteRangeRequest(key))
