@@ -24,6 +24,7 @@ import msgspec
 from google.protobuf.message import Message
 
 from dwcp import errors
+from dwcp.gateway.batches import batches
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_cli.migrate import copying, watches
 from dwcp_cli.migrate.following import Follower, MigrationError, Position, prepare
@@ -133,13 +134,19 @@ class Proxy:
         self, requests: AsyncIterator[pb.LeaseKeepAliveRequest], token: str = ""
     ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
         """Lease.LeaseKeepAlive."""
-        async for request in requests:
+
+        async def renew(request: pb.LeaseKeepAliveRequest) -> Any:
             await self._open.wait()
             roles = self.roles
             answer = await first(roles.leader, "Lease.LeaseKeepAlive", request, token)
             if roles is not self.roles:
                 answer = await first(self.roles.leader, "Lease.LeaseKeepAlive", request, token)
-            yield self.roles.revisions.shown(answer)
+            return self.roles.revisions.shown(answer)
+
+        async with aclosing(batches(requests)) as arriving:
+            async for batch in arriving:
+                for answer in await asyncio.gather(*map(renew, batch)):
+                    yield answer
 
     def watch(
         self, requests: AsyncIterator[pb.WatchRequest], token: str = ""

@@ -12,6 +12,7 @@ client. It belongs next to them, on a loopback or in their pod.
 | `backend` | requests to the cluster, as one of its clients |
 | `backends` | which client a caller acts as |
 | `keys`, `watches`, `locks`, `auth`, `maintenance` | etcd's services |
+| `batches` | takes the waiting requests of a stream together |
 | `snapshot`, `bolt` | a snapshot that etcd can restore |
 | `services` | which function answers which method, and under which path |
 | `rpc`, `server` | gRPC; HTTP with its limits, errors, health and metrics |

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 
 from dwcp.gateway import messages
 from dwcp.gateway.backend import Backend
+from dwcp.gateway.batches import batches
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.ranges import read_range
 from dwcp.wire.operations import (
@@ -78,12 +81,18 @@ async def revoke(backend: Backend, m: pb.LeaseRevokeRequest) -> pb.LeaseRevokeRe
 async def keep_alive(
     backend: Backend, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
-    """Lease.LeaseKeepAlive: an answer for each request."""
-    async for m in requests:
-        header, result = await backend.ask(LeaseKeepAliveRequest(m.ID), LeaseKeepAliveResponse)
-        yield pb.LeaseKeepAliveResponse(
-            header=backend.header(header.revision), ID=result.id, TTL=result.ttl
-        )
+    """Lease.LeaseKeepAlive: an answer for each request. Clients renew all leases on one stream."""
+    async with aclosing(batches(requests)) as arriving:
+        async for batch in arriving:
+            for answer in await asyncio.gather(*(_renew(backend, m.ID) for m in batch)):
+                yield answer
+
+
+async def _renew(backend: Backend, lease: int) -> pb.LeaseKeepAliveResponse:
+    header, result = await backend.ask(LeaseKeepAliveRequest(lease), LeaseKeepAliveResponse)
+    return pb.LeaseKeepAliveResponse(
+        header=backend.header(header.revision), ID=result.id, TTL=result.ttl
+    )
 
 
 async def time_to_live(

@@ -16,9 +16,9 @@ import grpc
 import pytest
 
 from client.gateway.running import Running, running
-from dwcp.gateway import watches
+from dwcp.gateway import keys, watches
 from dwcp.gateway.proto import rpc_pb2 as pb
-from replica.waiting import until
+from replica.waiting import in_loop, until
 
 ROOT = Path(__file__).resolve().parents[3]
 WAIT_S = 10
@@ -130,18 +130,36 @@ def test_a_large_revision_comes_in_fragments(monkeypatch: pytest.MonkeyPatch) ->
         puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * 300) for n in range(20)]
         await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
         await channel.close()
-        keys: list[bytes] = []
+        seen: list[bytes] = []
         parts = 0
         more = True
         while more:
             part = await stream.next()
             assert part.ByteSize() < 2500
-            keys += [event.kv.key for event in part.events]
+            seen += [event.kv.key for event in part.events]
             more, parts = part.fragment, parts + 1
-        assert keys == [b"k%02d" % n for n in range(20)]
+        assert seen == [b"k%02d" % n for n in range(20)]
         assert parts >= 3
 
     with_stream(scenario)
+
+
+async def log_index(found: Running) -> int:
+    return (await found.client.store_status()).header.index
+
+
+@in_loop
+async def test_keep_alives_of_one_stream_share_log_entries() -> None:
+    async def requests() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
+        for lease in range(1, 601):
+            yield pb.LeaseKeepAliveRequest(ID=lease)
+
+    async with running() as found:
+        await keys.grant(found.backend, pb.LeaseGrantRequest(ID=7, TTL=60))
+        before = await log_index(found)
+        answers = [(one.ID, one.TTL) async for one in keys.keep_alive(found.backend, requests())]
+        assert answers == [(lease, 60 if lease == 7 else 0) for lease in range(1, 601)]
+        assert await log_index(found) - before < 20
 
 
 def test_streams_in_json() -> None:

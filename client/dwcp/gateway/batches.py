@@ -1,0 +1,51 @@
+"""Reads a stream's requests in batches, so that they can share a round trip to the replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
+
+BATCH_REQUESTS_MAX: Final = 500
+BATCH_BYTES: Final = 1024 * 1024
+
+_Request = TypeVar("_Request", bound=Message)
+
+
+async def batches(requests: AsyncIterator[_Request]) -> AsyncGenerator[list[_Request], None]:
+    """The requests that have arrived since the last batch, in order. Never waits for more.
+
+    An error of `requests` is raised after the requests that came before it.
+    """
+    waiting: list[_Request] = []
+    size_bytes = 0
+    arrived, taken = asyncio.Event(), asyncio.Event()
+
+    async def read() -> None:
+        nonlocal size_bytes
+        try:
+            async for request in requests:
+                waiting.append(request)
+                size_bytes += request.ByteSize()
+                arrived.set()
+                if len(waiting) >= BATCH_REQUESTS_MAX or size_bytes >= BATCH_BYTES:
+                    taken.clear()
+                    await taken.wait()
+        finally:
+            arrived.set()
+
+    reading = asyncio.create_task(read())
+    try:
+        while waiting or not reading.done():
+            await arrived.wait()
+            arrived.clear()
+            batch, waiting, size_bytes = waiting, [], 0
+            taken.set()
+            if batch:
+                yield batch
+        reading.result()
+    finally:
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)
