@@ -197,7 +197,8 @@ class Stream:
         replayed = Audience()
         replayed.add(subscriber)
         for news, _ in self._recent:
-            replayed.tell(news)
+            if news.revision > subscriber.position:
+                replayed.tell(news)
         self.audience.add(subscriber)
 
     def leave(self, subscriber: Subscriber) -> None:

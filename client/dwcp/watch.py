@@ -63,18 +63,21 @@ class Watch:
 
     async def __aenter__(self) -> Self:
         """Begin. Without a start revision: from the next revision on."""
-        compacted = 0
+        if self.position < 0 or self._watches.streams.remembers(self):
+            self.begin(*await self._watches.history())
+        else:
+            self.begin(self.position, 0)
+        return self
+
+    def begin(self, revision: int, compacted: int) -> None:
+        """Begin without asking the replicas, given the store's revision and its last compaction."""
         if self.position < 0:
-            self.position, _ = await self._watches.history()
-            self._taken = self.position
-        elif self._watches.streams.remembers(self):
-            _, compacted = await self._watches.history()
+            self.position = self._taken = revision
         self._entered = True
         if self.position + 1 < compacted:  # as etcd has it, even if the events are at hand
             self.fail(errors.Compacted(compacted))
         else:
             self._watches.add(self)
-        return self
 
     async def __aexit__(
         self,

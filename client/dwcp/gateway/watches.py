@@ -9,28 +9,30 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
+from contextlib import aclosing
 from typing import Any, Final, Literal
 
 from dwcp import errors
 from dwcp.gateway.backend import Backend
+from dwcp.gateway.batches import batches
 from dwcp.gateway.messages import event_messages, named
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.watch import News, Watch
+from dwcp.wire.operations import StatusRequest, StatusResponse
 
 RESPONSES_WAITING_MAX: Final = 64
 """Of one stream; its watches wait until they are taken."""
-WATCHES_MAX: Final = 1000
-"""Of one stream."""
 FRAGMENT_BYTES: Final = 1024 * 1024
 """A response that is larger is sent in fragments to those that want it so."""
 PROGRESS_TRIES: Final = 50
 PROGRESS_WAIT_S: Final = 0.2
+PROGRESS_EACH_S: Final = 0.0002
+"""Added to that for each watch of the stream."""
 EVERY_WATCH: Final = -1
 """The watch id of progress that holds for all of a stream."""
 NO_WATCH: Final = -1
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
-TOO_MANY: Final = f"etcdserver: a stream has at most {WATCHES_MAX} watches"
 _FILTERS: Final[tuple[Literal["NOPUT", "NODELETE"], ...]] = ("NOPUT", "NODELETE")
 
 
@@ -70,9 +72,12 @@ class _Stream:
         self._watches: dict[int, _Told] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
+        self._closing = False
         self._sent_revision = 0
         self._moved = asyncio.Event()
         self._progress: asyncio.Task[None] | None = None
+        self._history: tuple[int, int] | None = None
+        """The store's revision and last compaction, read once for each batch of requests."""
 
     async def next(self) -> pb.WatchResponse:
         """The next response. Raises what ended the stream."""
@@ -83,6 +88,7 @@ class _Stream:
 
     async def close(self) -> None:
         """End all watches."""
+        self._closing = True
         await asyncio.sleep(0)  # a task that was cancelled before it began would leave its watch
         for task in self._tasks:
             task.cancel()
@@ -98,15 +104,21 @@ class _Stream:
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
         """Take the caller's requests, one after the other."""
-        async for request in requests:
-            match request.WhichOneof("request_union"):
-                case "create_request":
-                    await self._create(request.create_request)
-                case "cancel_request":
-                    await self._cancel(request.cancel_request.watch_id)
-                case "progress_request":
-                    if self._progress is None or self._progress.done():
-                        self._progress = self.start(self._tell_progress())
+        async with aclosing(batches(requests)) as arriving:
+            async for batch in arriving:
+                self._history = None
+                for request in batch:
+                    await self._take(request)
+
+    async def _take(self, request: pb.WatchRequest) -> None:
+        match request.WhichOneof("request_union"):
+            case "create_request":
+                await self._create(request.create_request)
+            case "cancel_request":
+                await self._cancel(request.cancel_request.watch_id)
+            case "progress_request":
+                if self._progress is None or self._progress.done():
+                    self._progress = self.start(self._tell_progress())
 
     async def _run(self, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -120,25 +132,30 @@ class _Stream:
         filters = [named(_FILTERS, one, "filters") for one in request.filters]
         if request.watch_id in self._watches and request.watch_id:
             return await self._refuse(DUPLICATE_ID)
-        if len(self._watches) >= WATCHES_MAX:
-            return await self._refuse(TOO_MANY)
         try:
             watch = self._backend.watch(
                 request.key, request.range_end, start_revision=max(request.start_revision, 0),
                 filters=filters, prev_kv=request.prev_kv, progress=True,
             )  # fmt: skip
-            await watch.__aenter__()
+            revision, compacted = await self._read_history()
         except errors.Refused as refused:
             empty = refused.code == errors.INVALID_ARGUMENT
             return await self._refuse(EMPTY_RANGE if empty else str(refused))
-        self._backend.newest = max(self._backend.newest, watch.revision)
         number = request.watch_id or self._free_number()
-        told = _Told(number, watch, request)
-        self._watches[number] = told
-        header = self._backend.header(self._backend.newest)
+        header = self._backend.header(revision)
         await self._responses.put(pb.WatchResponse(header=header, watch_id=number, created=True))
+        if self._closing:
+            return None
+        watch.begin(revision, compacted)
+        told = self._watches[number] = _Told(number, watch, request)
         told.task = self.start(self._deliver(told))
         return None
+
+    async def _read_history(self) -> tuple[int, int]:
+        if self._history is None:
+            header, status = await self._backend.ask(StatusRequest(), StatusResponse)
+            self._history = header.revision, status.compact_revision
+        return self._history
 
     def _free_number(self) -> int:
         while self._next_number in self._watches:
@@ -223,10 +240,11 @@ class _Stream:
             for told in before:
                 told.watch.hurry()
             try:
-                async with asyncio.timeout(PROGRESS_WAIT_S):
-                    while any(t.heard == n for t, n in before.items() if self._lives(t)):
-                        self._moved.clear()
-                        await self._moved.wait()
+                async with asyncio.timeout(PROGRESS_WAIT_S + len(before) * PROGRESS_EACH_S):
+                    for told, heard in before.items():
+                        while told.heard == heard and self._lives(told):
+                            self._moved.clear()
+                            await self._moved.wait()
             except TimeoutError:
                 continue
             revision = self._reached()

@@ -8,6 +8,7 @@ import json
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
@@ -160,6 +161,30 @@ async def test_keep_alives_of_one_stream_share_log_entries() -> None:
         answers = [(one.ID, one.TTL) async for one in keys.keep_alive(found.backend, requests())]
         assert answers == [(lease, 60 if lease == 7 else 0) for lease in range(1, 601)]
         assert await log_index(found) - before < 20
+
+
+async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.WatchRequest]:
+    while True:
+        yield await requests.get()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_ten_thousand_watches_on_one_stream() -> None:
+    count = 10_000
+    requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
+    for number in range(count):
+        create = pb.WatchCreateRequest(key=b"k%d" % (number % 5000))
+        requests.put_nowait(pb.WatchRequest(create_request=create))
+    async with running() as found:
+        found.backend.timeout_ms = 30_000
+        async with aclosing(watches.watch(found.backend, queued(requests))) as answers:
+            assert [(await anext(answers)).watch_id for _ in range(count)] == list(range(count))
+            assert await log_index(found) < 100, "watches share their round trips"
+            revision = (await found.client.put("k7", "x")).revision
+            assert {(await anext(answers)).watch_id for _ in range(2)} == {7, 5007}
+            requests.put_nowait(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+            assert (await anext(answers)).header.revision == revision
 
 
 def test_streams_in_json() -> None:
