@@ -186,12 +186,13 @@ class _Stream:
         """Queue what a watch sees until it ends."""
         try:
             async for news in told.watch:
-                for response in self._responses_of(told, news):
-                    self._sent_revision = max(self._sent_revision, news.revision)
-                    await self._responses.put(response)
+                # until a watch begins, its progress is a revision that may not exist yet
+                if news.revision >= told.request.start_revision:
+                    self._backend.newest = max(self._backend.newest, news.revision)
+                if news.revision <= self._backend.newest:
+                    await self._send(told, news)
                 told.revision = news.revision
                 told.heard += 1
-                self._backend.newest = max(self._backend.newest, news.revision)
                 self._moved.set()
         except errors.Refused as refused:
             await self._responses.put(self._ended(told.number, refused))
@@ -199,6 +200,11 @@ class _Stream:
             self._watches.pop(told.number, None)
             self._moved.set()
             await told.watch.__aexit__(None, None, None)
+
+    async def _send(self, told: _Told, news: News) -> None:
+        for response in self._responses_of(told, news):
+            self._sent_revision = max(self._sent_revision, news.revision)
+            await self._responses.put(response)
 
     def _responses_of(self, told: _Told, news: News) -> Sequence[pb.WatchResponse]:
         header = self._backend.header(news.revision)

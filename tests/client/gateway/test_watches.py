@@ -121,6 +121,19 @@ def test_progress_says_how_far_all_watches_are_and_takes_no_time() -> None:
     with_stream(scenario)
 
 
+def test_a_watch_from_a_future_revision_changes_no_header() -> None:
+    """Clients resume their watches from these revisions, and would miss events."""
+
+    async def scenario(stream: Stream, found: Running) -> None:
+        future = await stream.create(b"a", start_revision=1000, progress_notify=True)
+        assert future.header.revision == 1
+        await stream.ask(progress_request=pb.WatchProgressRequest())
+        assert (await stream.next()).header.revision == 1
+        assert (await stream.create(b"b")).header.revision == found.backend.newest == 1
+
+    with_stream(scenario)
+
+
 def test_a_large_revision_comes_in_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
 
