@@ -34,6 +34,7 @@ NO_WATCH: Final = -1
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _FILTERS: Final[tuple[Literal["NOPUT", "NODELETE"], ...]] = ("NOPUT", "NODELETE")
+_Queued = pb.WatchResponse | Sequence[pb.WatchResponse] | Exception
 
 
 async def watch(
@@ -44,7 +45,8 @@ async def watch(
     stream.start(stream.read(requests))
     try:
         while True:
-            yield await stream.next()
+            for response in await stream.next():
+                yield response
     finally:
         await stream.close()
 
@@ -66,9 +68,7 @@ class _Stream:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._responses: asyncio.Queue[pb.WatchResponse | Exception] = asyncio.Queue(
-            RESPONSES_WAITING_MAX
-        )
+        self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
         self._watches: dict[int, _Told] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
@@ -79,12 +79,12 @@ class _Stream:
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
 
-    async def next(self) -> pb.WatchResponse:
-        """The next response. Raises what ended the stream."""
+    async def next(self) -> Sequence[pb.WatchResponse]:
+        """The next response, or its fragments. Raises what ended the stream."""
         found = await self._responses.get()
         if isinstance(found, Exception):
             raise found
-        return found
+        return [found] if isinstance(found, pb.WatchResponse) else found
 
     async def close(self) -> None:
         """End all watches."""
@@ -202,9 +202,10 @@ class _Stream:
             await told.watch.__aexit__(None, None, None)
 
     async def _send(self, told: _Told, news: News) -> None:
-        for response in self._responses_of(told, news):
+        """Queue fragments as one item: clients expect no other response between them."""
+        if responses := self._responses_of(told, news):
             self._sent_revision = max(self._sent_revision, news.revision)
-            await self._responses.put(response)
+            await self._responses.put(responses)
 
     def _responses_of(self, told: _Told, news: News) -> Sequence[pb.WatchResponse]:
         header = self._backend.header(news.revision)

@@ -136,9 +136,11 @@ def test_a_watch_from_a_future_revision_changes_no_header() -> None:
 
 def test_a_large_revision_comes_in_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
+    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
 
     async def scenario(stream: Stream, found: Running) -> None:
-        await stream.create(b"k", range_end=b"l", fragment=True)
+        for _ in range(3):  # their fragments must not mix
+            await stream.create(b"k", range_end=b"l", fragment=True)
         channel = grpc.aio.insecure_channel(found.address)
         txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
         puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * 300) for n in range(20)]
