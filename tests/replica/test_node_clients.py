@@ -110,7 +110,7 @@ async def test_a_gateway_knows_the_clients_that_there_are_now(tmp_path: Path) ->
         await name_clients(cluster, raw, {"first": cluster.client.public_key, "web": web})
         async with connect(cluster, raw, cluster.client) as client:
             await client.set_access(web, Access())
-            backend = Backend(client, cluster.client.public_key, DEADLINE_MS)
+            backend = Backend(client, DEADLINE_MS)
             listed = await file_users.roles(backend, pb.AuthRoleListRequest())
             assert list(listed.roles) == ["first", "web", file_users.ROOT]
             perm = Permission(permType=Permission.READ, key=b"a")

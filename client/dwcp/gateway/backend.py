@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from copy import copy
+from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from dwcp import errors
@@ -40,18 +41,14 @@ class Backend:
     """Sends the requests of the gateway's users to the cluster, as one of its clients.
 
     - `timeout_ms`: how long one answer may take
-    - `public_key`: identifies the gateway
     - `logins`: the users from the gateway's file, or None if there is no such file
     - `address`: the URL under which clients reach the gateway, or "" if it isn't known
     """
 
-    def __init__(
-        self, client: Client, public_key: bytes, timeout_ms: int, logins: Logins | None = None
-    ) -> None:
+    def __init__(self, client: Client, timeout_ms: int, logins: Logins | None = None) -> None:
         self.client = client
         self.logins = logins
         self.timeout_ms = timeout_ms
-        self.member_id = number_of(public_key)
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None
         """Users made through etcd's API; None where a file defines them."""
@@ -62,6 +59,11 @@ class Backend:
         """The highest revision that an answer had so far."""
         self.told: tuple[Sequence[WatchEvent], list[Event]] = ((), [])
         """The events that watches were told last, and their messages."""
+
+    @property
+    def member_id(self) -> int:
+        """The first member's id. Clients look up the leader in the list of members."""
+        return number_of(self.client.record.members[0].identity)
 
     async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
         """Execute one operation. Raises errors.DWCPError."""
@@ -104,6 +106,7 @@ def check_size(size_bytes: int) -> None:
         )
 
 
+@lru_cache
 def number_of(public_key: bytes) -> int:
     """What stands for a key where etcd has a member's id: 64 bits."""
     return int.from_bytes(hashlib.sha256(public_key).digest()[:8], "big")

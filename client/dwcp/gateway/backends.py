@@ -100,7 +100,7 @@ async def open_backends(
     own = await stack.enter_async_context(Client.from_directory(data_dir, documents=False))
     signer = Ed25519Signer.load(data_dir / CLIENT_KEY_FILE)
     if users is None:
-        backend = Backend(own, signer.public_key, timeout_ms)
+        backend = Backend(own, timeout_ms)
         backend.accounts = await stack.enter_async_context(
             open_accounts(own, timeout_ms, token_secret(own, signer))
         )
@@ -120,10 +120,7 @@ async def open_backends(
         clients[file.stem] = await stack.enter_async_context(client)
     logins = Logins(users, clients, token_secret(own, signer))
     stack.callback(logins.tokens.close)
-    backends = {
-        name: Backend(client, signer.public_key, timeout_ms, logins)
-        for name, client in clients.items()
-    }
+    backends = {name: Backend(client, timeout_ms, logins) for name, client in clients.items()}
     return Backends(backends[name], backends)
 
 

@@ -44,15 +44,19 @@ async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
 async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
     """Maintenance.Alarm: of the store, so of no member in particular."""
     asked = AlarmRequest(named(_ACTIONS, m.action, "action"), named(_ALARMS, m.alarm, "alarm"))
+    if asked.action != "GET" and asked.alarm == "NONE":
+        header, _ = await backend.ask(StatusRequest(), StatusResponse)
+        return pb.AlarmResponse(header=backend.header(header.revision))
     header, result = await backend.ask(asked, AlarmResponse)
-    alarms = [pb.AlarmMember(memberID=backend.member_id, alarm=alarm) for alarm in result.alarms]
+    member = backend.member_id if asked.action == "GET" else m.memberID
+    alarms = [pb.AlarmMember(memberID=member, alarm=alarm) for alarm in result.alarms]
     return pb.AlarmResponse(header=backend.header(header.revision), alarms=alarms)
 
 
 async def defragment(backend: Backend, _m: pb.DefragmentRequest) -> pb.DefragmentResponse:
-    """Maintenance.Defragment: nothing is to be done."""
-    header, _ = await backend.ask(DefragmentRequest(), DefragmentResponse)
-    return pb.DefragmentResponse(header=backend.header(header.revision))
+    """Maintenance.Defragment: nothing is to be done. etcd's answer has no header either."""
+    await backend.ask(DefragmentRequest(), DefragmentResponse)
+    return pb.DefragmentResponse()
 
 
 async def hash_all(backend: Backend, _m: pb.HashRequest) -> pb.HashResponse:

@@ -38,7 +38,7 @@ async def running(*, fast_reads: bool = False, accounts: bool = False) -> AsyncI
         key = loopback.members.client
         limits = Limits(retry_ms=200)
         async with Client.connect(loopback.members.genesis, key, limits=limits) as client:
-            backend, metrics = Backend(client, key.public_key, timeout_ms=2000), GatewayMetrics()
+            backend, metrics = Backend(client, timeout_ms=2000), GatewayMetrics()
             runner = Gateway(Backends(backend), metrics).runner()
             rpc = RpcServer(Backends(backend), metrics)
             async with AsyncExitStack() as stack:

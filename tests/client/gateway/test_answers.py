@@ -200,6 +200,9 @@ PROBES: Final[list[tuple[str, Json]]] = [
     ("election/proclaim", {"leader": {"name": "YQ==", "key": "YQ==", "rev": "1", "lease": "1"}}),
     ("election/campaign", {"name": "eA==", "lease": "99", "value": "eA=="}),
     ("maintenance/hashkv", {"revision": "99"}), ("maintenance/alarm", {}),
+    ("maintenance/alarm", {"action": "DEACTIVATE"}), ("maintenance/defragment", {}),
+    ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
+    ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
 ]  # fmt: skip
 """Questions of our own: the edges of numbers and sizes, and errors of locks and elections."""
 ANN: Final = {"name": "ann", "password": "secret"}

@@ -176,6 +176,8 @@ def test_maintenance_members_and_users(etcdctl: Path, tmp_path: Path) -> None:
         assert hashed["HashKV"]["hash"] > 0
         assert "Finished defragmenting" in (await ctl.run("defrag"))[0]
         assert await ctl.run("alarm", "list") == []
+        leader = (await ctl.json("endpoint", "status"))[0]["Status"]["leader"]
+        assert leader in [one["ID"] for one in (await ctl.json("member", "list"))["members"]]
         listed = (await ctl.json("member", "list"))["members"]
         names = [member.name for member in found.client.genesis.members]
         assert [member["name"] for member in listed] == names
