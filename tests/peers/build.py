@@ -21,6 +21,7 @@ TARGETS = {
     "cometbft": ("github.com/cometbft/cometbft/cmd/cometbft",),
     "porcupine": (".",),
     "clientv3": (".",),
+    "coredns": (".",),
 }
 """Module -> what is built of it. etcd's server is called `server`."""
 BUILD_TIMEOUT_S = 1800.0

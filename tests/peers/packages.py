@@ -1,4 +1,4 @@
-"""Other people's libraries for Python, Node.js and Java, each in its own directory in the cache.
+"""Other people's libraries for Python, Node.js, Java and Rust, each in a directory in the cache.
 
 They come from the ordinary package clients, in the versions that `environments/` and `modules/`
 name.
@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from peers.build import cache_key
 from sandbox.layout import default_cache
 from sandbox.packages import install
 from sandbox.shell import exclusive, run, step
@@ -55,6 +56,22 @@ def java_with(module: str) -> Path:
         run(["mvn", "-q", "-B", "-f", wanted, *goal], timeout_s=INSTALL_TIMEOUT_S)
 
     return _ensure(f"java-{module}", wanted.read_text(), fill)
+
+
+def rust_with(module: str) -> Path:
+    """The directory with the program of modules/NAME/Cargo.toml. Raises SandboxError."""
+    source = HERE / "modules" / module
+
+    def fill(place: Path) -> None:
+        cargo = shutil.which("cargo") or shutil.which("cargo", path=Path.home() / ".cargo" / "bin")
+        if cargo is None:
+            install(["cargo"])
+        if shutil.which("protoc") is None:
+            install(["protobuf-compiler", "libprotobuf-dev"])
+        options = ("--locked", "--quiet", "--target-dir", place)
+        run([cargo or "cargo", "build", *options], cwd=source, timeout_s=INSTALL_TIMEOUT_S)
+
+    return _ensure(f"rust-{module}", cache_key(module), fill) / "debug"
 
 
 def _ensure(name: str, wanted: str, fill: Callable[[Path], None]) -> Path:

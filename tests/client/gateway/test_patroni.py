@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ SLACK_S = 20
 """For a machine that has other work to do."""
 
 
-def test_three_nodes_fail_over_and_switch_over(tmp_path: Path) -> None:
+def test_three_nodes_fail_over_and_switch_over(tmp_path: Path, tell: Callable[[str], None]) -> None:
     """A replica of DWCP is killed together with the leader."""
     programs = python_with("patroni")
 
@@ -32,14 +33,14 @@ def test_three_nodes_fail_over_and_switch_over(tmp_path: Path) -> None:
         port = free_port()
         gateway = await start(directory, port)
         with Patroni(programs, f"127.0.0.1:{port}") as patroni:
-            await asyncio.to_thread(use, patroni, processes)
+            await asyncio.to_thread(use, patroni, processes, tell)
         gateway.terminate()
         assert await asyncio.wait_for(gateway.wait(), 20) == 0
 
     cluster(tmp_path, scenario)
 
 
-def use(patroni: Patroni, processes: Processes) -> None:
+def use(patroni: Patroni, processes: Processes, tell: Callable[[str], None]) -> None:
     patroni.start("pg0")
     patroni.wait("the first node leads", lambda: patroni.leader() == "pg0", 90)
     patroni.start("pg1", "pg2")
@@ -51,7 +52,7 @@ def use(patroni: Patroni, processes: Processes) -> None:
     found = patroni.wait(
         "another node leads", lambda: patroni.leader() in ("pg1", "pg2"), TTL_S + LOOP_S + SLACK_S
     )
-    print(f"fail-over took {found:.1f} s")
+    tell(f"Patroni: the fail-over among 3 nodes took {found:.1f} s")
     leader = patroni.leader()
     assert leader is not None
     assert patroni.sql(leader, "select value from kept") == "7"

@@ -6,18 +6,22 @@ import asyncio
 import json
 import os
 import re
+import socket
+import struct
 import subprocess
 import sys
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
 from peers.build import ensure
-from peers.packages import java_with, node_with, python_with
+from peers.packages import java_with, node_with, python_with, rust_with
 from replica.harness import Http, Operator, Processes
 from replica.ports import free_port
 from sandbox.shell import tail
@@ -28,6 +32,8 @@ PROGRAMS = Path(__file__).parents[2] / "peers" / "programs"
 READY = "ready"
 """What a program says after its first write: then a replica is killed."""
 RUN_S = 100
+NXDOMAIN = 3
+Tell = Callable[[str], None]
 
 
 class Endpoint:
@@ -65,6 +71,18 @@ class Endpoint:
         (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         self._processes.client.save(directory / "client.key")
 
+    def etcdctl(self, *words: str | Path) -> str:
+        options = ("--endpoints", self.address, f"--command-timeout={RUN_S}s")
+        return subprocess.check_output([ensure("etcd") / "etcdctl", *options, *words], text=True)
+
+    @contextmanager
+    def replica_killed(self) -> Iterator[None]:
+        self._processes.kill(self._victim)
+        try:
+            yield
+        finally:
+            self._processes.start(self._victim)
+
     def use(self, *command: str | Path, cwd: Path | None = None, ready: bool = True) -> list[str]:
         """Run a program, and kill a replica under it, once it is ready; what it said."""
         said = []
@@ -94,30 +112,81 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
         assert found.gateway.wait(20) == 0
 
 
-def checks(said: list[str]) -> int:
-    return sum(line.startswith("ok: ") for line in said)
+def check(tell: Tell, program: str, said: list[str], count: int = 5) -> None:
+    passed = sum(line.startswith("ok: ") for line in said)
+    assert passed == count, said
+    tell(f"{program}: {passed} of {count} checks pass")
 
 
-def test_go_clientv3(endpoint: Endpoint) -> None:
+def test_go_clientv3(endpoint: Endpoint, tell: Tell) -> None:
     """Sessions, locks, elections and transactional memory under contention."""
-    assert checks(endpoint.use(ensure("clientv3") / "clientv3", endpoint.address)) == 6
+    check(tell, "clientv3 (Go)", endpoint.use(ensure("clientv3") / "clientv3", endpoint.address), 6)
 
 
 @pytest.mark.parametrize("library", ["etcd3", "aetcd"])
-def test_python(endpoint: Endpoint, library: str) -> None:
+def test_python(endpoint: Endpoint, tell: Tell, library: str) -> None:
     script = PROGRAMS / f"{library}_client.py"
-    assert checks(endpoint.use(python_with(library) / "python", script, str(endpoint.port))) == 5
+    said = endpoint.use(python_with(library) / "python", script, str(endpoint.port))
+    check(tell, f"{library} (Python)", said)
 
 
-def test_node(endpoint: Endpoint) -> None:
+def test_node(endpoint: Endpoint, tell: Tell) -> None:
     directory = node_with("etcd3@1.1.2")
     script = PROGRAMS / "etcd3_client.mjs"
-    assert checks(endpoint.use("node", script, endpoint.address, cwd=directory)) == 5
+    check(tell, "etcd3 (Node.js)", endpoint.use("node", script, endpoint.address, cwd=directory))
 
 
-def test_java_jetcd(endpoint: Endpoint) -> None:
+def test_java_jetcd(endpoint: Endpoint, tell: Tell) -> None:
     command = ("java", "-cp", f"{java_with('jetcd')}/*", PROGRAMS / "Jetcd.java")
-    assert checks(endpoint.use(*command, f"http://{endpoint.address}")) == 5
+    check(tell, "jetcd (Java)", endpoint.use(*command, f"http://{endpoint.address}"))
+
+
+def test_rust(endpoint: Endpoint, tell: Tell) -> None:
+    said = endpoint.use(rust_with("etcd-client") / "client", endpoint.address)
+    check(tell, "etcd-client (Rust)", said)
+
+
+def test_coredns(endpoint: Endpoint, tell: Tell, tmp_path: Path) -> None:
+    """A DNS record is created, changed and deleted."""
+    port, key = free_port(), "/skydns/test/web"
+    (tmp_path / "Corefile").write_text(
+        f"test:{port} {{\nbind 127.0.0.1\nerrors\netcd {{\nendpoint {endpoint.address}\n}}\n}}\n"
+    )
+    with started([ensure("coredns") / "coredns"], "CoreDNS-", cwd=tmp_path):
+        endpoint.etcdctl("put", key, '{"host": "192.0.2.1"}')
+        found = [resolve("web.test", port)]
+        with endpoint.replica_killed():
+            endpoint.etcdctl("put", key, '{"host": "192.0.2.2"}')
+            found.append(resolve("web.test", port))
+            endpoint.etcdctl("del", key)
+            found.append(resolve("web.test", port))
+    assert found == ["192.0.2.1", "192.0.2.2", None]
+    tell(f"CoreDNS: {len(found)} lookups give the stored record")
+
+
+def resolve(name: str, port: int) -> str | None:
+    """The one IPv4 address of a name, or None if there is no such name. RFC 1035, section 4.1."""
+    labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
+    query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + labels + struct.pack(">B2H", 0, 1, 1)
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.settimeout(RUN_S)
+        server.sendto(query, ("127.0.0.1", port))
+        answer = server.recv(512)
+    code = answer[3] & 0xF
+    assert code in (0, NXDOMAIN), answer
+    return None if code == NXDOMAIN else socket.inet_ntoa(answer[-4:])
+
+
+@contextmanager
+def started(command: Sequence[str | Path], wanted: str = "", **options: Any) -> Iterator[None]:
+    """Run a program during the block, which begins when the program has printed `wanted`."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as process:
+        assert process.stdout is not None
+        try:
+            assert not wanted or any(wanted in line for line in process.stdout), command
+            yield
+        finally:
+            process.terminate()
 
 
 @pytest.mark.parametrize(
@@ -130,12 +199,13 @@ def test_java_jetcd(endpoint: Endpoint) -> None:
     ],
     ids=lambda options: str(options).split()[0],
 )  # fmt: skip
-def test_etcds_benchmark(endpoint: Endpoint, options: str) -> None:
+def test_etcds_benchmark(endpoint: Endpoint, tell: Tell, options: str) -> None:
     program = ensure("etcd") / "benchmark"
     common = ("--endpoints", endpoint.address, "--clients", "4", "--conns", "2")
     said = "\n".join(endpoint.use(program, *common, *options.split(), ready=False))
     assert "Error distribution" not in said, said
     assert "Requests/sec" in said
+    tell(f"etcd's benchmark {options}: no errors")
 
 
 REFUSED = "Unimplemented"
@@ -168,18 +238,24 @@ COMMANDS = [
 ENDLESS = {
     "watch": ("watch a --rev REVISION", "PUT"),
     "elect": ("elect post value", "value"),
-    "make-mirror": ("make-mirror ADDRESS --prefix src/ --dest-prefix copy/", ""),
 }
 """Commands that run until they are stopped, and what they say first."""
-TAKES_LONG = {"check perf", "check datascale"}
-"""They measure for a minute."""
+TESTED_BELOW = {"make-mirror", "check perf", "check datascale"}
 
 
-def test_every_command_of_etcdctl(endpoint: Endpoint, tmp_path: Path) -> None:
+@pytest.fixture
+def degraded(endpoint: Endpoint) -> Iterator[None]:
+    with endpoint.replica_killed():
+        endpoint.etcdctl("put", "recovered", "yes")
+        yield
+
+
+@pytest.mark.usefixtures("degraded")
+def test_every_command_of_etcdctl(endpoint: Endpoint, tell: Tell, tmp_path: Path) -> None:
     """With the default endpoint, as etcdctl reads it from its environment."""
     program = ensure("etcd") / "etcdctl"
     environment = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint.address}
-    known = {"LEASE": "", "FILE": str(tmp_path / "keys.db"), "ADDRESS": endpoint.address}
+    known = {"LEASE": "", "FILE": str(tmp_path / "keys.db")}
     inputs = {"txn": 'version("a") = "0"\n\nput b 1\n\nput b 2\n\n', "user": "secret\n"}
 
     def words(line: str) -> list[str]:
@@ -205,17 +281,55 @@ def test_every_command_of_etcdctl(endpoint: Endpoint, tmp_path: Path) -> None:
             known["LEASE"] = said.split()[1]
     known["REVISION"] = written()
     for line, wanted in ENDLESS.values():
-        with subprocess.Popen(
-            words(line), env=environment, stdout=subprocess.PIPE, text=True
-        ) as process:
-            assert process.stdout is not None
-            while wanted and wanted not in process.stdout.readline():
-                pass
-            process.terminate()
+        with started(words(line), wanted, env=environment):
+            pass
     listed = subprocess.run([program, "help"], capture_output=True, text=True, check=True).stdout
     commands = re.findall(r"^  ([a-z -]+?)\t", listed.split("OPTIONS")[0], re.MULTILINE)
     tried = {" ".join(words) for line, _ in COMMANDS for words in prefixes(line)}
-    assert set(commands) <= tried | ENDLESS.keys() | TAKES_LONG
+    assert set(commands) <= tried | ENDLESS.keys() | TESTED_BELOW
+    assert len(commands) > len(COMMANDS) / 2, listed
+    refused = sum(wanted == REFUSED for _, wanted in COMMANDS)
+    working = len(COMMANDS) + len(ENDLESS) - refused
+    tell(f"etcdctl: {working} commands work, {refused} are refused with a reason")
+
+
+@pytest.mark.usefixtures("degraded")
+def test_etcdctl_mirrors(endpoint: Endpoint) -> None:
+    etcdctl = (ensure("etcd") / "etcdctl", "--endpoints", endpoint.address)
+    with started([*etcdctl, "make-mirror", endpoint.address, "--prefix=src/", "--dest-prefix=to/"]):
+        for value in ("copied", "followed"):
+            put = json.loads(endpoint.etcdctl("put", "src/a", value, "-w", "json"))
+            with started([*etcdctl, "watch", "to/a", f"--rev={put['header']['revision']}"], value):
+                pass
+
+
+@pytest.mark.e2e
+@pytest.mark.usefixtures("degraded")
+@pytest.mark.parametrize("name", ["perf", "datascale"])
+def test_etcdctl_checks(endpoint: Endpoint, name: str) -> None:
+    """They measure for up to a minute."""
+    assert "PASS" in endpoint.etcdctl("check", name)
+
+
+@pytest.mark.usefixtures("degraded")
+def test_every_command_of_etcdutl(endpoint: Endpoint, tell: Tell, tmp_path: Path) -> None:
+    """etcdutl works on files: here on a snapshot of DWCP, and on what it restores from that."""
+    endpoint.etcdctl("del", "", "--from-key")  # `etcdutl hashkv` panics on any key with a lease
+    endpoint.etcdctl("put", "a", "1")
+    endpoint.etcdctl("snapshot", "save", tmp_path / "keys.db")
+    lines = [
+        "snapshot status keys.db", "snapshot restore keys.db --data-dir etcd",
+        "hashkv etcd/member/snap/db", "defrag --data-dir etcd",
+        "migrate --data-dir etcd --target-version 3.6", "version", "completion bash", "help",
+    ]  # fmt: skip
+    program = ensure("etcd") / "etcdutl"
+    said = {
+        line: subprocess.check_output([program, *line.split()], cwd=tmp_path, text=True)
+        for line in lines
+    }
+    listed = re.findall(r"^  ([a-z][a-z-]+) ", said["help"].split("Commands:")[1], re.MULTILINE)
+    assert set(listed) == {line.split()[0] for line in lines}
+    tell(f"etcdutl: {len(lines)} commands work")
 
 
 def prefixes(line: str) -> list[list[str]]:
