@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +16,7 @@ from cli.migrate.etcd import etcd_server, write
 from client.gateway.test_command import call
 from client.gateway.test_etcdctl import Etcdctl, end, line_of
 from client.test_processes import cluster, dwcp
+from dwcp.client import Client
 from dwcp_cli.migrate.channel import Channel
 from dwcp_cli.migrate.stores import RemoteStore
 from peers.build import ensure
@@ -36,6 +38,49 @@ def test_from_the_first_copy_to_the_end(tmp_path: Path) -> None:
             assert b"300 keys" in out
             await steps(directory, server.url)
             await channel.close()
+
+    cluster(tmp_path, scenario)
+
+
+@pytest.mark.e2e
+def test_a_copy_continues_after_crashes(tmp_path: Path) -> None:
+    """The command, etcd and all replicas are killed in turn, each in the middle of the copy."""
+    count = 12_000
+
+    async def scenario(processes: Processes, directory: Path) -> None:
+        async with etcd_server(tmp_path) as server, Client.from_directory(directory) as client:
+
+            async def pause(copy: asyncio.subprocess.Process, number: int) -> None:
+                """Stop the command when it has copied this key."""
+                async with client.watch(f"k/{number:05}", start_revision=1) as watch:
+                    await asyncio.wait_for(anext(watch), 120)
+                copy.send_signal(signal.SIGSTOP)
+
+            channel = Channel([server.url])
+            etcd = RemoteStore("etcd", channel)
+            await write(etcd, ((f"k/{n:05}", str(n)) for n in range(count)))
+            options = ("--from", server.url, "--data", str(directory))
+            async with command(*options) as copy:
+                await pause(copy, 0)
+                copy.kill()
+            await write(etcd, [("k/00000", "changed")])
+            await channel.close()
+            async with command(*options) as copy:
+                await pause(copy, 2000)
+                await server.kill()
+                copy.send_signal(signal.SIGCONT)
+                await server.start()
+                await pause(copy, 5000)
+                for place in processes.places:
+                    processes.kill(place)
+                copy.send_signal(signal.SIGCONT)
+                processes.start_all()
+                out, problem = await copy.communicate()
+            assert copy.returncode == 0, problem
+            assert f"{count:,} keys" in out.decode()
+            first, *rest = (await client.range("k/", "k0", timeout_ms=60_000)).kvs
+            assert first.value == b"changed"
+            assert [kv.value for kv in rest] == [b"%d" % n for n in range(1, count)]
 
     cluster(tmp_path, scenario)
 
