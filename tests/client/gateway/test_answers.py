@@ -200,6 +200,9 @@ PROBES: Final[list[tuple[str, Json]]] = [
     ("election/proclaim", {"leader": {"name": "YQ==", "key": "YQ==", "rev": "1", "lease": "1"}}),
     ("election/campaign", {"name": "eA==", "lease": "99", "value": "eA=="}),
     ("maintenance/hashkv", {"revision": "99"}), ("maintenance/alarm", {}),
+    ("maintenance/alarm", {"action": "DEACTIVATE"}), ("maintenance/defragment", {}),
+    ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
+    ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
 ]  # fmt: skip
 """Questions of our own: the edges of numbers and sizes, and errors of locks and elections."""
 ANN: Final = {"name": "ann", "password": "secret"}
@@ -265,6 +268,9 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("ann", "lease/grant", {"ID": "77", "TTL": "60"}),
     ("root", "kv/put", {"key": "eA==", "lease": "77"}),
     ("ann", "lease/revoke", {"ID": "77"}),
+    ("ann", "kv/put", {"key": "d2ViMQ==", "lease": "77"}),
+    ("root", "kv/put", {"key": "eQ==", "lease": "77"}),
+    ("ann", "lease/timetolive", {"ID": "77", "keys": True}),
     ("root", "auth/user/delete", {"name": "root"}),
     ("root", "auth/user/revoke", {"name": "root", "role": "root"}),
     ("root", "auth/role/delete", {"role": "root"}),

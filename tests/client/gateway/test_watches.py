@@ -8,6 +8,7 @@ import json
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,9 @@ import grpc
 import pytest
 
 from client.gateway.running import Running, running
-from dwcp.gateway import watches
+from dwcp.gateway import keys, watches
 from dwcp.gateway.proto import rpc_pb2 as pb
-from replica.waiting import until
+from replica.waiting import in_loop, until
 
 ROOT = Path(__file__).resolve().parents[3]
 WAIT_S = 10
@@ -120,28 +121,85 @@ def test_progress_says_how_far_all_watches_are_and_takes_no_time() -> None:
     with_stream(scenario)
 
 
-def test_a_large_revision_comes_in_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
+def test_a_watch_from_a_future_revision_changes_no_header() -> None:
+    """Clients resume their watches from these revisions, and would miss events."""
 
     async def scenario(stream: Stream, found: Running) -> None:
-        await stream.create(b"k", range_end=b"l", fragment=True)
+        future = await stream.create(b"a", start_revision=1000, progress_notify=True)
+        assert future.header.revision == 1
+        await stream.ask(progress_request=pb.WatchProgressRequest())
+        assert (await stream.next()).header.revision == 1
+        assert (await stream.create(b"b")).header.revision == found.backend.newest == 1
+
+    with_stream(scenario)
+
+
+def test_a_large_revision_comes_in_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
+    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
+
+    async def scenario(stream: Stream, found: Running) -> None:
+        for _ in range(3):  # their fragments must not mix
+            await stream.create(b"k", range_end=b"l", fragment=True)
         channel = grpc.aio.insecure_channel(found.address)
         txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
         puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * 300) for n in range(20)]
         await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
         await channel.close()
-        keys: list[bytes] = []
+        seen: list[bytes] = []
         parts = 0
         more = True
         while more:
             part = await stream.next()
             assert part.ByteSize() < 2500
-            keys += [event.kv.key for event in part.events]
+            seen += [event.kv.key for event in part.events]
             more, parts = part.fragment, parts + 1
-        assert keys == [b"k%02d" % n for n in range(20)]
+        assert seen == [b"k%02d" % n for n in range(20)]
         assert parts >= 3
 
     with_stream(scenario)
+
+
+async def log_index(found: Running) -> int:
+    return (await found.client.store_status()).header.index
+
+
+@in_loop
+async def test_keep_alives_of_one_stream_share_log_entries() -> None:
+    async def requests() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
+        for lease in range(1, 601):
+            yield pb.LeaseKeepAliveRequest(ID=lease)
+
+    async with running() as found:
+        await keys.grant(found.backend, pb.LeaseGrantRequest(ID=7, TTL=60))
+        before = await log_index(found)
+        answers = [(one.ID, one.TTL) async for one in keys.keep_alive(found.backend, requests())]
+        assert answers == [(lease, 60 if lease == 7 else 0) for lease in range(1, 601)]
+        assert await log_index(found) - before < 20
+
+
+async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.WatchRequest]:
+    while True:
+        yield await requests.get()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_ten_thousand_watches_on_one_stream() -> None:
+    count = 10_000
+    requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
+    for number in range(count):
+        create = pb.WatchCreateRequest(key=b"k%d" % (number % 5000))
+        requests.put_nowait(pb.WatchRequest(create_request=create))
+    async with running() as found:
+        found.backend.timeout_ms = 30_000
+        async with aclosing(watches.watch(found.backend, queued(requests))) as answers:
+            assert [(await anext(answers)).watch_id for _ in range(count)] == list(range(count))
+            assert await log_index(found) < 100, "watches share their round trips"
+            revision = (await found.client.put("k7", "x")).revision
+            assert {(await anext(answers)).watch_id for _ in range(2)} == {7, 5007}
+            requests.put_nowait(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+            assert (await anext(answers)).header.revision == revision
 
 
 def test_streams_in_json() -> None:
