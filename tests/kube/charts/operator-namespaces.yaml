@@ -17,7 +17,7 @@ metadata:
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
-# The Lease that says which operator acts.
+# The Lease for leader election.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -61,21 +61,21 @@ rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/status, dwcpbackups/status]
     verbs: [update]
-  # An owner reference that blocks the owner's deletion asks for this right.
+  # An owner reference that blocks the owner's deletion needs this permission.
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
     verbs: [update]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, delete]
-  # A rolling change asks as a drain does, so that both together keep the disruption budget.
+  # Rolling updates evict Pods as a drain does, so that together they respect the disruption budget.
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch]
-  # By name only: Secrets of others can not be listed.
+  # By name only: the operator cannot list Secrets.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, patch, delete]
@@ -85,7 +85,7 @@ rules:
   - apiGroups: [""]
     resources: [serviceaccounts]
     verbs: [get, list, create, patch]
-  # Gateways are removed when they are no longer asked for.
+  # Gateways are removed when spec.gateway is removed.
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, create, patch, delete]
@@ -129,21 +129,21 @@ rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/status, dwcpbackups/status]
     verbs: [update]
-  # An owner reference that blocks the owner's deletion asks for this right.
+  # An owner reference that blocks the owner's deletion needs this permission.
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
     verbs: [update]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, delete]
-  # A rolling change asks as a drain does, so that both together keep the disruption budget.
+  # Rolling updates evict Pods as a drain does, so that together they respect the disruption budget.
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch]
-  # By name only: Secrets of others can not be listed.
+  # By name only: the operator cannot list Secrets.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, patch, delete]
@@ -153,7 +153,7 @@ rules:
   - apiGroups: [""]
     resources: [serviceaccounts]
     verbs: [get, list, create, patch]
-  # Gateways are removed when they are no longer asked for.
+  # Gateways are removed when spec.gateway is removed.
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, create, patch, delete]
@@ -321,7 +321,7 @@ spec:
             - name: POD_UID
               valueFrom:
                 fieldRef: {fieldPath: metadata.uid}
-            # The same for every process in this Pod: the one before has ended.
+            # The same for every process in this Pod: its predecessor has already exited.
             - name: DWCP_IDENTITY
               value: $(POD_NAME)_$(POD_UID)
             - name: DWCP_LEASE_NAMESPACE
