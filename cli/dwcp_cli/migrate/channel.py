@@ -236,9 +236,13 @@ def _framed(request: Message) -> bytes:
 @lru_cache(1024)
 def _head(path: str, token: str) -> bytes:
     fields = [
-        (b":method", b"POST"), (b":scheme", b"http"), (b":path", path.encode()),
-        (b":authority", b"etcd"), (b"te", b"trailers"), (b"content-type", b"application/grpc"),
-    ]  # fmt: skip
+        (b":method", b"POST"),
+        (b":scheme", b"http"),
+        (b":path", path.encode()),
+        (b":authority", b"etcd"),
+        (b"te", b"trailers"),
+        (b"content-type", b"application/grpc"),
+    ]
     if token:
         fields.append((b"token", token.encode()))
     return header_block(*fields)

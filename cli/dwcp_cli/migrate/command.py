@@ -97,10 +97,19 @@ def _side_options(command: _Command) -> _Command:
     """Replace the options for both sides by one argument, `sides`."""
 
     def run(
-        source: str | None, target: str | None, data_dir: Path, cacert: Path | None,
-        cert: Path | None, key: Path | None, user: str | None, to_cacert: Path | None,
-        to_cert: Path | None, to_key: Path | None, to_user: str | None, **rest: Any,
-    ) -> Any:  # fmt: skip
+        source: str | None,
+        target: str | None,
+        data_dir: Path,
+        cacert: Path | None,
+        cert: Path | None,
+        key: Path | None,
+        user: str | None,
+        to_cacert: Path | None,
+        to_cert: Path | None,
+        to_key: Path | None,
+        to_user: str | None,
+        **rest: Any,
+    ) -> Any:
         from_ = Endpoint(source or "", cacert, cert, key, user)
         to = Endpoint(target, to_cacert, to_cert, to_key, to_user) if target else None
         return command(sides=Sides(from_, to, data_dir), **rest)
@@ -111,10 +120,14 @@ def _side_options(command: _Command) -> _Command:
         run
     )
     run = click.option(
-        "--data", "data_dir", type=click.Path(path_type=Path, file_okay=False),
-        default=Path(".dwcp"), show_default="./.dwcp", metavar="DIR",
+        "--data",
+        "data_dir",
+        type=click.Path(path_type=Path, file_okay=False),
+        default=Path(".dwcp"),
+        show_default="./.dwcp",
+        metavar="DIR",
         help="Copy to the cluster whose genesis.msgpack and client.key are in DIR.",
-    )(run)  # fmt: skip
+    )(run)
     run = _endpoint_options("", "etcd")(run)
     source_option = click.option(
         "--from", "source", metavar="URL[,URL...]", help="etcd's endpoints. Required."
@@ -139,26 +152,38 @@ def migrate(context: click.Context, sides: Sides) -> None:
 
 @migrate.command()
 @click.option(
-    "--listen", type=Address(), default="127.0.0.1:2379", show_default=True,
+    "--listen",
+    type=Address(),
+    default="127.0.0.1:2379",
+    show_default=True,
     help="Where to serve etcd's API.",
-)  # fmt: skip
+)
 @click.option("--advertise", metavar="URL", default="", help="Where clients reach the proxy.")
 @click.option("--tls-certificate", type=_FILE, help="Speak TLS with this certificate, PEM.")
 @click.option("--tls-key", type=_FILE, help="The key of that certificate, PEM.")
 @click.option(
-    "--tls-client-authority", type=_FILE,
+    "--tls-client-authority",
+    type=_FILE,
     help="Accept only clients with a certificate of this authority, PEM.",
-)  # fmt: skip
+)
 @click.option(
-    "--control", type=Address(), default="127.0.0.1:2378", show_default=True,
+    "--control",
+    type=Address(),
+    default="127.0.0.1:2378",
+    show_default=True,
     help="Where the other subcommands reach the proxy. Anyone who can reach it controls the "
     "migration.",
-)  # fmt: skip
+)
 @_side_options
 def proxy(
-    sides: Sides, listen: tuple[str, int], advertise: str, tls_certificate: Path | None,
-    tls_key: Path | None, tls_client_authority: Path | None, control: tuple[str, int],
-) -> None:  # fmt: skip
+    sides: Sides,
+    listen: tuple[str, int],
+    advertise: str,
+    tls_certificate: Path | None,
+    tls_key: Path | None,
+    tls_client_authority: Path | None,
+    control: tuple[str, int],
+) -> None:
     """Serve etcd's API in front of both stores.
 
     Point your programs at the proxy, then move reads and writes over with the other subcommands.
@@ -196,9 +221,12 @@ def proxy(
 
 def _control_option(command: _Command) -> _Command:
     return click.option(
-        "--control", type=Address(), default="127.0.0.1:2378", show_default=True,
+        "--control",
+        type=Address(),
+        default="127.0.0.1:2378",
+        show_default=True,
         help="The proxy's --control address.",
-    )(command)  # fmt: skip
+    )(command)
 
 
 @migrate.command()

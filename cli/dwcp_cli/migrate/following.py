@@ -225,9 +225,11 @@ class Follower:
     async def _changes(self, start: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """The leader's changes, in order; always whole revisions. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(
-            key=FIRST_KEY, range_end=ALL_AFTER, start_revision=start,
+            key=FIRST_KEY,
+            range_end=ALL_AFTER,
+            start_revision=start,
             progress_notify=True,
-        )  # fmt: skip
+        )
         answers = self._leader.stream("Watch.Watch", one(pb.WatchRequest(create_request=create)))
         async with aclosing(answers):
             async for answer in answers:

@@ -48,9 +48,16 @@ RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
 """More than a failed leader can have shown in watches after its last known revision."""
 WRITES: Final = {
-    "KV.Put", "KV.DeleteRange", "KV.Txn", "KV.Compact", "Lease.LeaseGrant", "Lease.LeaseRevoke",
-    "Lock.Unlock", "Election.Proclaim", "Election.Resign",
-}  # fmt: skip
+    "KV.Put",
+    "KV.DeleteRange",
+    "KV.Txn",
+    "KV.Compact",
+    "Lease.LeaseGrant",
+    "Lease.LeaseRevoke",
+    "Lock.Unlock",
+    "Election.Proclaim",
+    "Election.Resign",
+}
 WAITS: Final = {"Lock.Lock", "Election.Campaign"}
 """These may take as long as somebody else holds a lock."""
 MOVED: Final = "etcdserver: the leader has changed during the request: try again"
@@ -337,9 +344,12 @@ class Proxy:
         return revision
 
     async def _change(
-        self, record: LeaderRecord, last: int, position: Position | None = None,
+        self,
+        record: LeaderRecord,
+        last: int,
+        position: Position | None = None,
         follower: Follower | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Take the recorded roles over."""
         old = self.roles
         await self._stop_following()
@@ -348,9 +358,11 @@ class Proxy:
         old.moved.set()
 
     def _begin(
-        self, record: LeaderRecord, position: Position | None = None,
+        self,
+        record: LeaderRecord,
+        position: Position | None = None,
         follower: Follower | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Take these roles. At `position` the new follower is equal to the leader, if known."""
         stores = (self._dwcp, self._etcd) if record.leader == "DWCP" else (self._etcd, self._dwcp)
         self.roles = Roles(*stores, Revisions(record.offset, record.floor))

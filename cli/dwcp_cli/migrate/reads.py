@@ -101,7 +101,9 @@ def _is_plain(request: pb.RangeRequest) -> bool:
         or request.keys_only
         or request.count_only
         or request.sort_target != pb.RangeRequest.KEY
-        or request.min_mod_revision or request.max_mod_revision
-        or request.min_create_revision or request.max_create_revision
+        or request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
         or (everything and request.key <= OWN_KEYS)
-    )  # fmt: skip
+    )

@@ -26,8 +26,13 @@ from dwcp.gateway.proto import rpc_pb2 as pb
 
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 _FIELDS: Final = {
-    "revision", "create_revision", "mod_revision", "compact_revision", "hash_revision", "rev",
-}  # fmt: skip
+    "revision",
+    "create_revision",
+    "mod_revision",
+    "compact_revision",
+    "hash_revision",
+    "rev",
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,12 +150,18 @@ async def status(proxy: Proxy) -> Status:
         problem = f"{proxy.roles.leader.name} doesn't answer"
     following = follower.revision > 0
     return Status(
-        leader=proxy.roles.leader.name, finished=proxy.finished, following=following,
+        leader=proxy.roles.leader.name,
+        finished=proxy.finished,
+        following=following,
         lag=max(newest - follower.revision, 0) if following else newest,
-        progress="" if following else follower.progress.text(), problem=problem,
-        reads_percent=reads.percent, reads_moved=reads.moved, reads_late=reads.late,
-        reads_different=reads.different, pause_ms=round(proxy.pause_s * 1000),
-    )  # fmt: skip
+        progress="" if following else follower.progress.text(),
+        problem=problem,
+        reads_percent=reads.percent,
+        reads_moved=reads.moved,
+        reads_late=reads.late,
+        reads_different=reads.different,
+        pause_ms=round(proxy.pause_s * 1000),
+    )
 
 
 def control_runner(proxy: Proxy) -> web.AppRunner:
@@ -187,9 +193,12 @@ def control_runner(proxy: Proxy) -> web.AppRunner:
     app = web.Application()
     app.router.add_get("/status", _answered(show))
     for path, act in (
-        ("/reads", reads), ("/compare", compare), ("/cut-over", step(proxy.cut_over)),
-        ("/roll-back", step(proxy.roll_back)), ("/finish", step(proxy.finish)),
-    ):  # fmt: skip
+        ("/reads", reads),
+        ("/compare", compare),
+        ("/cut-over", step(proxy.cut_over)),
+        ("/roll-back", step(proxy.roll_back)),
+        ("/finish", step(proxy.finish)),
+    ):
         app.router.add_post(path, _answered(act))
     return web.AppRunner(app, access_log=None)
 

@@ -116,10 +116,12 @@ class _Relay:
             compacted = roles.revisions.offset + roles.revisions.floor
             for number in lost:
                 yield pb.WatchResponse(
-                    header=pb.ResponseHeader(revision=compacted), watch_id=number, canceled=True,
+                    header=pb.ResponseHeader(revision=compacted),
+                    watch_id=number,
+                    canceled=True,
                     compact_revision=compacted,
                     cancel_reason="mvcc: required revision has been compacted",
-                )  # fmt: skip
+                )
         for create in self._unanswered:
             self._create(create)
 

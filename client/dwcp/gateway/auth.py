@@ -190,9 +190,11 @@ async def role_grant(
         refuse("permission not given", errors.INVALID_ARGUMENT)
     kind = m.perm.permType
     permission = Permission(
-        m.perm.key, m.perm.range_end, named(_READS, kind, "permType"),
+        m.perm.key,
+        m.perm.range_end,
+        named(_READS, kind, "permType"),
         named(_WRITES, kind, "permType"),
-    )  # fmt: skip
+    )
     revision = await _store(backend).change(lambda now: now.grant(m.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 

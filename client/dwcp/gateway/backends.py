@@ -29,14 +29,32 @@ CLIENTS: Final = "clients"
 """The folder of a data directory with the keys of further clients, NAME.key."""
 _FOR_ROOT: Final = frozenset(
     (
-        "Auth.AuthEnable", "Auth.AuthDisable", "Auth.UserAdd", "Auth.UserList", "Auth.UserDelete",
-        "Auth.UserChangePassword", "Auth.UserGrantRole", "Auth.UserRevokeRole", "Auth.RoleAdd",
-        "Auth.RoleList", "Auth.RoleDelete", "Auth.RoleGrantPermission", "Auth.RoleRevokePermission",
-        "Maintenance.Defragment", "Maintenance.Snapshot", "Maintenance.Hash", "Maintenance.HashKV",
-        "Maintenance.MoveLeader", "Maintenance.Status", "Auth.AuthStatus", "Cluster.MemberAdd",
-        "Cluster.MemberRemove", "Cluster.MemberUpdate", "Cluster.MemberPromote",
+        "Auth.AuthEnable",
+        "Auth.AuthDisable",
+        "Auth.UserAdd",
+        "Auth.UserList",
+        "Auth.UserDelete",
+        "Auth.UserChangePassword",
+        "Auth.UserGrantRole",
+        "Auth.UserRevokeRole",
+        "Auth.RoleAdd",
+        "Auth.RoleList",
+        "Auth.RoleDelete",
+        "Auth.RoleGrantPermission",
+        "Auth.RoleRevokePermission",
+        "Maintenance.Defragment",
+        "Maintenance.Snapshot",
+        "Maintenance.Hash",
+        "Maintenance.HashKV",
+        "Maintenance.MoveLeader",
+        "Maintenance.Status",
+        "Auth.AuthStatus",
+        "Cluster.MemberAdd",
+        "Cluster.MemberRemove",
+        "Cluster.MemberUpdate",
+        "Cluster.MemberPromote",
     )
-)  # fmt: skip
+)
 """Methods that only an administrator may call, as in etcd."""
 
 

@@ -72,9 +72,11 @@ async def grant(
     """Auth.RoleGrantPermission: in place of what was granted for the same interval."""
     kind = m.perm.permType
     made = Grant(
-        m.perm.key, m.perm.range_end, named(_READS, kind, "permType"),
+        m.perm.key,
+        m.perm.range_end,
+        named(_READS, kind, "permType"),
         named(_WRITES, kind, "permType"),
-    )  # fmt: skip
+    )
     key = _key(backend, m.name, NO_ROLE)
     _, access = await _access(backend, key)
     if access is None:

@@ -23,8 +23,15 @@ PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """What a client sends first."""
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
-    0, 1, 3, 4, 6, 7, 8, 9,
-)  # fmt: skip
+    0,
+    1,
+    3,
+    4,
+    6,
+    7,
+    8,
+    9,
+)
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 
 NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, FRAME_SIZE_ERROR = 0, 1, 3, 6
@@ -90,9 +97,23 @@ class Stream:
     """One call: what has arrived of its request, and what waits of its answer."""
 
     __slots__ = (
-        "_more", "_roomy", "_taken", "begun", "body", "connection", "ended", "headers", "number",
-        "on_ready", "ready_bytes", "tail", "task", "unsent", "unsent_bytes", "window",
-    )  # fmt: skip
+        "_more",
+        "_roomy",
+        "_taken",
+        "begun",
+        "body",
+        "connection",
+        "ended",
+        "headers",
+        "number",
+        "on_ready",
+        "ready_bytes",
+        "tail",
+        "task",
+        "unsent",
+        "unsent_bytes",
+        "window",
+    )
 
     def __init__(
         self, connection: Connection, number: int, headers: dict[bytes, bytes], *, ended: bool
@@ -190,9 +211,10 @@ class Connection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by its class
         self.transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
         settings = (
-            (_SETTINGS_STREAMS, STREAMS_MAX), (_SETTINGS_WINDOW, STREAM_WINDOW),
+            (_SETTINGS_STREAMS, STREAMS_MAX),
+            (_SETTINGS_WINDOW, STREAM_WINDOW),
             (_SETTINGS_HEADERS, HEADERS_BYTES_MAX),
-        )  # fmt: skip
+        )
         self._send(frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*one) for one in settings)))
         self.allow(0, CONNECTION_WINDOW - DEFAULT_WINDOW)
 

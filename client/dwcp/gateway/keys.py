@@ -104,9 +104,12 @@ async def time_to_live(
     for key in result.keys:
         backend.check(RangeRequest(key))
     return pb.LeaseTimeToLiveResponse(
-        header=backend.header(header.revision), ID=result.id, TTL=result.ttl,
-        grantedTTL=result.granted_ttl, keys=result.keys,
-    )  # fmt: skip
+        header=backend.header(header.revision),
+        ID=result.id,
+        TTL=result.ttl,
+        grantedTTL=result.granted_ttl,
+        keys=result.keys,
+    )
 
 
 async def leases(backend: Backend, _m: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:

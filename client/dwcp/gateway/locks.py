@@ -146,9 +146,14 @@ async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tupl
 async def _before(backend: Backend, prefix: bytes, created: int) -> tuple[int, bytes | None]:
     """The youngest key that is older than this one."""
     asked = RangeRequest(
-        prefix, prefix_end(prefix), limit=1, sort_order="DESCEND", sort_target="CREATE",
-        max_create_revision=created - 1, keys_only=True,
-    )  # fmt: skip
+        prefix,
+        prefix_end(prefix),
+        limit=1,
+        sort_order="DESCEND",
+        sort_target="CREATE",
+        max_create_revision=created - 1,
+        keys_only=True,
+    )
     header, found = await backend.ask(asked, RangeResponse)
     return header.revision, found.kvs[0].key if found.kvs else None
 

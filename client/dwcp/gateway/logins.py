@@ -82,9 +82,12 @@ class Logins:
     """The users of one gateway. `secret` signs tokens; `clients` are those whose keys it holds."""
 
     def __init__(
-        self, file: Path, clients: Collection[str], secret: bytes,
+        self,
+        file: Path,
+        clients: Collection[str],
+        secret: bytes,
         now_s: Callable[[], float] = time.time,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Raises BadUsersError, OSError."""
         self._file, self._clients = file, clients
         self._stamp = self._look()

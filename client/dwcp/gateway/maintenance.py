@@ -21,8 +21,10 @@ from dwcp.wire.operations import (
 )
 
 _ACTIONS: Final[tuple[Literal["GET", "ACTIVATE", "DEACTIVATE"], ...]] = (
-    "GET", "ACTIVATE", "DEACTIVATE",
-)  # fmt: skip
+    "GET",
+    "ACTIVATE",
+    "DEACTIVATE",
+)
 _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NOSPACE", "CORRUPT")
 DB_BYTES_MIN: Final = 20_480
 """What etcd says of an empty store. Its clients divide by this number."""
@@ -34,11 +36,18 @@ async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     header, result = await backend.ask(StatusRequest(), StatusResponse)
     size_bytes = max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(
-        header=backend.header(header.revision), version=ETCD_VERSION, dbSize=size_bytes,
-        leader=backend.member_id, raftIndex=header.index, raftTerm=1, raftAppliedIndex=header.index,
-        errors=[f"alarm:{alarm}" for alarm in result.alarms], dbSizeInUse=size_bytes,
-        storageVersion=ETCD_VERSION, dbSizeQuota=result.quota_bytes,
-    )  # fmt: skip
+        header=backend.header(header.revision),
+        version=ETCD_VERSION,
+        dbSize=size_bytes,
+        leader=backend.member_id,
+        raftIndex=header.index,
+        raftTerm=1,
+        raftAppliedIndex=header.index,
+        errors=[f"alarm:{alarm}" for alarm in result.alarms],
+        dbSizeInUse=size_bytes,
+        storageVersion=ETCD_VERSION,
+        dbSizeQuota=result.quota_bytes,
+    )
 
 
 async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
@@ -69,9 +78,11 @@ async def hash_kv(backend: Backend, m: pb.HashKVRequest) -> pb.HashKVResponse:
     """Maintenance.HashKV: the first 32 bits of the hash up to a revision."""
     header, result = await backend.ask(HashKVRequest(m.revision), HashKVResponse)
     return pb.HashKVResponse(
-        header=backend.header(header.revision), hash=_short(result.hash),
-        compact_revision=result.compact_revision, hash_revision=result.hash_revision,
-    )  # fmt: skip
+        header=backend.header(header.revision),
+        hash=_short(result.hash),
+        compact_revision=result.compact_revision,
+        hash_revision=result.hash_revision,
+    )
 
 
 async def snapshot(
@@ -86,9 +97,11 @@ async def snapshot(
             while blob := file.read(BLOB_BYTES):
                 left -= len(blob)
                 yield pb.SnapshotResponse(
-                    header=backend.header(revision), remaining_bytes=left, blob=blob,
+                    header=backend.header(revision),
+                    remaining_bytes=left,
+                    blob=blob,
                     version=ETCD_VERSION,
-                )  # fmt: skip
+                )
         return
 
 
@@ -110,11 +123,13 @@ async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListRe
     urls = [backend.address] if backend.address else []
     found = [
         pb.Member(
-            ID=number_of(member.identity), name=member.name, peerURLs=[member.peer],
+            ID=number_of(member.identity),
+            name=member.name,
+            peerURLs=[member.peer],
             clientURLs=urls,
         )
         for member in backend.client.record.members
-    ]  # fmt: skip
+    ]
     return pb.MemberListResponse(header=backend.header(backend.newest), members=found)
 
 

@@ -49,12 +49,20 @@ def named(names: tuple[_T, ...], number: int, where: str) -> _T:
 def range_of(m: pb.RangeRequest) -> RangeRequest:
     """Raises BadMessageError."""
     return RangeRequest(
-        m.key, m.range_end, m.limit, m.revision,
+        m.key,
+        m.range_end,
+        m.limit,
+        m.revision,
         named(_ORDERS, m.sort_order, "sort_order"),
         named(_SORT_TARGETS, m.sort_target, "sort_target"),
-        m.serializable, m.keys_only, m.count_only, m.min_mod_revision, m.max_mod_revision,
-        m.min_create_revision, m.max_create_revision,
-    )  # fmt: skip
+        m.serializable,
+        m.keys_only,
+        m.count_only,
+        m.min_mod_revision,
+        m.max_mod_revision,
+        m.min_create_revision,
+        m.max_create_revision,
+    )
 
 
 def put_of(m: pb.PutRequest) -> PutRequest:
@@ -80,9 +88,16 @@ def _compare(m: pb.Compare) -> Compare:
     target = named(_TARGETS, m.target, "compare.target")
     result = named(_RESULTS, m.result, "compare.result")
     return Compare(
-        m.key, target, result, m.version, m.create_revision, m.mod_revision, m.value, m.lease,
+        m.key,
+        target,
+        result,
+        m.version,
+        m.create_revision,
+        m.mod_revision,
+        m.value,
+        m.lease,
         m.range_end,
-    )  # fmt: skip
+    )
 
 
 def _operation(m: pb.RequestOp) -> TxnOperation:
@@ -105,9 +120,13 @@ def _operation(m: pb.RequestOp) -> TxnOperation:
 def key_value(kv: KeyValue) -> KeyValueMessage:
     """A key as stored."""
     return KeyValueMessage(
-        key=kv.key, create_revision=kv.create_revision, mod_revision=kv.mod_revision,
-        version=kv.version, value=kv.value, lease=kv.lease,
-    )  # fmt: skip
+        key=kv.key,
+        create_revision=kv.create_revision,
+        mod_revision=kv.mod_revision,
+        version=kv.version,
+        value=kv.value,
+        lease=kv.lease,
+    )
 
 
 def put_response(result: PutResponse, header: pb.ResponseHeader) -> pb.PutResponse:

@@ -21,24 +21,32 @@ class GatewayMetrics:
             "dwcp_gateway_requests", "Requests answered.", ("path", "code"), registry=self.registry
         )
         self.seconds = Histogram(
-            "dwcp_gateway_seconds", "From a request's arrival to its answer.", ("path",),
-            buckets=_SECONDS, registry=self.registry,
-        )  # fmt: skip
+            "dwcp_gateway_seconds",
+            "From a request's arrival to its answer.",
+            ("path",),
+            buckets=_SECONDS,
+            registry=self.registry,
+        )
         self.liars = Gauge(
             "dwcp_gateway_liars", "Replicas proven to have lied to it.", registry=self.registry
         )
         self.connected = Gauge(
-            "dwcp_gateway_replicas_connected", "Replicas it is connected to.",
+            "dwcp_gateway_replicas_connected",
+            "Replicas it is connected to.",
             registry=self.registry,
-        )  # fmt: skip
+        )
         self.refused = Gauge(
-            "dwcp_gateway_replies_refused", "What replicas sent that did not count, by reason.",
-            ("reason",), registry=self.registry,
-        )  # fmt: skip
+            "dwcp_gateway_replies_refused",
+            "What replicas sent that did not count, by reason.",
+            ("reason",),
+            registry=self.registry,
+        )
         self.reads = Gauge(
-            "dwcp_gateway_reads", "Reads that were to skip the log, by how they ended.",
-            ("ended",), registry=self.registry,
-        )  # fmt: skip
+            "dwcp_gateway_reads",
+            "Reads that were to skip the log, by how they ended.",
+            ("ended",),
+            registry=self.registry,
+        )
 
         self._bound: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         """Looking them up by their labels costs more than to count."""

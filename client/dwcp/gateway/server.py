@@ -44,9 +44,23 @@ BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
 SHUTDOWN_S: Final = 2.0
 NOT_FOUND: Final = 5
 HTTP_STATUS: Final = {
-    1: 499, 2: 500, 3: 400, 4: 504, 5: 404, 6: 409, 7: 403, 8: 429, 9: 400, 10: 409, 11: 400,
-    12: 501, 13: 500, 14: 503, 15: 500, 16: 401,
-}  # fmt: skip
+    1: 499,
+    2: 500,
+    3: 400,
+    4: 504,
+    5: 404,
+    6: 409,
+    7: 403,
+    8: 429,
+    9: 400,
+    10: 409,
+    11: 400,
+    12: 501,
+    13: 500,
+    14: 503,
+    15: 500,
+    16: 401,
+}
 """HTTP's status for each gRPC code, as etcd's gateway maps them."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -68,9 +82,11 @@ class Gateway:
     def runner(self) -> web.AppRunner:
         """What aiohttp runs: a handler ends with its caller, or a watch would go on for nobody."""
         return web.AppRunner(
-            self._application(), access_log=None, handler_cancellation=True,
+            self._application(),
+            access_log=None,
+            handler_cancellation=True,
             shutdown_timeout=SHUTDOWN_S,
-        )  # fmt: skip
+        )
 
     def _application(self) -> web.Application:
         app = web.Application(middlewares=[self._middleware], client_max_size=BODY_BYTES_MAX)

@@ -22,8 +22,10 @@ Unary = Callable[[Any, Any], Awaitable[Message]]
 Stream = Callable[[Any, AsyncIterator[Any]], AsyncGenerator[Message, None]]
 
 FILES: Final[tuple[FileDescriptor, ...]] = (
-    rpc_pb2.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR,
-)  # fmt: skip
+    rpc_pb2.DESCRIPTOR,
+    lock_pb2.DESCRIPTOR,
+    election_pb2.DESCRIPTOR,
+)
 UNARY: Final[dict[str, tuple[Unary, str]]] = {
     "KV.Range": (keys.get, "kv/range"),
     "KV.Put": (keys.put, "kv/put"),
@@ -107,10 +109,13 @@ def methods() -> Iterator[Method]:
 
 def _method(service_path: str, service: str, found: MethodDescriptor) -> Method:
     return Method(
-        f"{service}.{found.name}", f"/{service_path}/{found.name}",
-        GetMessageClass(found.input_type), GetMessageClass(found.output_type),
-        found.client_streaming, found.server_streaming,
-    )  # fmt: skip
+        f"{service}.{found.name}",
+        f"/{service_path}/{found.name}",
+        GetMessageClass(found.input_type),
+        GetMessageClass(found.output_type),
+        found.client_streaming,
+        found.server_streaming,
+    )
 
 
 METHODS: Final = {method.name: method for method in methods()}

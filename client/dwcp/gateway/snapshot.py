@@ -27,8 +27,14 @@ MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 """A larger file lies on disk."""
 _HASHED_AT_ONCE: Final = 1024 * 1024
 EMPTY_BUCKETS: Final = (
-    b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed",
-)  # fmt: skip
+    b"alarm",
+    b"auth",
+    b"authRoles",
+    b"authUsers",
+    b"cluster",
+    b"members",
+    b"members_removed",
+)
 
 
 async def snapshot_file(backend: Backend) -> tuple[int, IO[bytes]]:

@@ -134,9 +134,13 @@ class _Stream:
             return await self._refuse(DUPLICATE_ID)
         try:
             watch = self._backend.watch(
-                request.key, request.range_end, start_revision=max(request.start_revision, 0),
-                filters=filters, prev_kv=request.prev_kv, progress=True,
-            )  # fmt: skip
+                request.key,
+                request.range_end,
+                start_revision=max(request.start_revision, 0),
+                filters=filters,
+                prev_kv=request.prev_kv,
+                progress=True,
+            )
             revision, compacted = await self._read_history()
         except errors.Refused as refused:
             empty = refused.code == errors.INVALID_ARGUMENT
@@ -167,10 +171,13 @@ class _Stream:
         """Say that a watch was not made."""
         await self._responses.put(
             pb.WatchResponse(
-                header=self._backend.header(self._backend.newest), watch_id=NO_WATCH, created=True,
-                canceled=True, cancel_reason=reason,
+                header=self._backend.header(self._backend.newest),
+                watch_id=NO_WATCH,
+                created=True,
+                canceled=True,
+                cancel_reason=reason,
             )
-        )  # fmt: skip
+        )
 
     async def _cancel(self, number: int) -> None:
         told = self._watches.get(number)
@@ -233,10 +240,12 @@ class _Stream:
         """As etcd says it: without a revision and a reason when it is for a compaction."""
         compacted = refused.compact_revision if isinstance(refused, errors.Compacted) else 0
         return pb.WatchResponse(
-            header=self._backend.header(0 if compacted else self._backend.newest), watch_id=number,
-            canceled=True, compact_revision=compacted,
+            header=self._backend.header(0 if compacted else self._backend.newest),
+            watch_id=number,
+            canceled=True,
+            compact_revision=compacted,
             cancel_reason="" if compacted else str(refused),
-        )  # fmt: skip
+        )
 
     # --- progress ----------------------------------------------------------------------------
 
