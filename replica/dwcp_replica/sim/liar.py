@@ -15,8 +15,8 @@ import msgspec
 
 from dwcp.wire.envelope import Batch, Envelope, Reply, batch_digest
 from dwcp.wire.epochs import (
+    EpochReady,
     Panic,
-    Ready,
     Seal,
     SlotChange,
     SlotProposal,
@@ -196,7 +196,7 @@ class Liar:
                 | Seal()
                 | SlotChange()
                 | Panic()
-                | Ready()
+                | EpochReady()
                 | SwitchRequest()
             ):
                 signed = message.signing_bytes(self.scope)
