@@ -176,7 +176,9 @@ def with_client(
     """Run one operation; liars are named, errors end the command with their exit code."""
 
     async def session() -> _T:
-        client = Client.from_directory(data_dir, deadline_ms=max(1, int(timeout_s * 1000)))
+        client = Client.from_directory(
+            data_dir, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True
+        )
         async with client:
             try:
                 return await run(client)

@@ -17,6 +17,7 @@ import secrets
 import ssl
 import time
 from collections.abc import Collection, Coroutine, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -76,7 +77,10 @@ class Client(Calls):
         document_file: Path | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
+        short_lived: bool = False,
     ) -> None:
+        if not short_lived:  # this takes 0.3 s, and would otherwise stall the first epoch change
+            import_module("dwcp.fetch_records")
         self._genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
@@ -118,6 +122,7 @@ class Client(Calls):
         document_file: Path | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
+        short_lived: bool = False,
     ) -> Self:
         """A client of the cluster that `genesis` names, to be used in `async with`.
 
@@ -125,7 +130,8 @@ class Client(Calls):
         checked, are those of later epochs that are known: members may have changed since genesis.
         Over TLS a member must show the certificate that its record names, or one that `authority`
         accepts. Documents are kept in `document_file`, and synced with the members named in
-        `via`. Raises BadCluster.
+        `via`. A `short_lived` client starts faster, but pauses longer if the epoch changes. Raises
+        BadCluster.
         """
         if isinstance(genesis, SignedGenesis):
             genesis = checked(genesis)
@@ -138,6 +144,7 @@ class Client(Calls):
             document_file=document_file,
             via=via,
             records=records,
+            short_lived=short_lived,
         )
 
     @classmethod
@@ -150,6 +157,7 @@ class Client(Calls):
         documents: bool = True,
         via: Collection[str] | None = None,
         key_file: str = CLIENT_KEY_FILE,
+        short_lived: bool = False,
     ) -> Self:
         """A client of the cluster whose genesis and client key are in `data_dir`.
 
@@ -168,6 +176,7 @@ class Client(Calls):
             document_file=file,
             via=via,
             records=found.records,
+            short_lived=short_lived,
         )
 
     # --- life ------------------------------------------------------------------------------

@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
+
+import pytest
 
 from dwcp_cli.group import COMMANDS
 
@@ -51,3 +54,23 @@ def test_a_command_loads_only_what_it_needs() -> None:
         for name, lazy in COMMANDS.items()
     }
     assert not {name: found for name, found in too_much.items() if found}
+
+
+CONNECT: Final = """
+import sys
+from contextlib import suppress
+from dwcp import Client, errors
+from dwcp.identity import Ed25519Signer
+from replica.store.driver import GENESIS
+with suppress(errors.BadCluster):  # the key is a stranger's
+    Client.connect(GENESIS, Ed25519Signer.generate(), short_lived={})
+print("aiohttp" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("short_lived", [True, False])
+def test_a_lasting_client_has_nothing_to_load_when_the_epoch_changes(short_lived: bool) -> None:
+    command = [sys.executable, "-c", CONNECT.format(short_lived)]
+    said = subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True, timeout=60)
+    assert said.strip() == str(not short_lived)
