@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -9,6 +10,10 @@ import msgspec
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
 """A longer frame is counted and closes the connection."""
+
+_building: Final = threading.Lock()
+"""msgspec caches a type's description before it is complete. If a second thread builds a decoder
+meanwhile and uses it, the process crashes."""
 
 
 def decoder_of(shape: Any) -> Callable[[bytes], Any]:
@@ -32,7 +37,8 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
     def decoded(data: bytes) -> Any:
         nonlocal decode
         if decode is None:
-            decode = make()
+            with _building:
+                decode = make()
         try:
             return decode(data)
         except RecursionError:

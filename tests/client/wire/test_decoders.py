@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import msgspec
 import pytest
 
@@ -20,3 +23,23 @@ def test_deep_nesting_in_a_field_that_is_skipped() -> None:
     body = b"\x95\x01\x01\x00\x90" + deep
     with pytest.raises(msgspec.DecodeError):
         decode_body(body)
+
+
+FIRST_USE = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from msgspec import defstruct, msgpack
+from dwcp.wire.decoders import decoder_of
+
+sys.setswitchinterval(1e-6)
+with ThreadPoolExecutor(4) as pool:
+    for _ in range(20):
+        inner = [(f"f{n}", defstruct("Inner", [("x", "list[int]")])) for n in range(30)]
+        data = msgpack.encode({name: {"x": [1]} for name, _ in inner})
+        list(pool.map(decoder_of(defstruct("Outer", inner)), [data] * 4))
+"""
+
+
+def test_threads_may_use_a_new_decoder_at_the_same_time() -> None:
+    """In a process of its own, because the mistake is a segmentation fault."""
+    assert subprocess.call([sys.executable, "-c", FIRST_USE], timeout=60) == 0
