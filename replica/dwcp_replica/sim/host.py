@@ -321,6 +321,8 @@ class Host:
             return
         if self.liar is not None and not self.liar.answers():
             return
+        # Checked now: a read index stays valid if the epoch ends before the answer leaves.
+        self.observer.answered(self, operations)
         if self.genesis.trust == "Crash" and not may_be_old(operations):
             self._proving[query.digest()] = query
             self.feed(ReadIndex(query.digest()))

@@ -51,7 +51,6 @@ class MemberReads:
     def reply_to(self, query: Query) -> QueryReply:
         """Create a signed answer. A liar can also choose an older one."""
         host = self._host
-        host.observer.answered(host, decode_query_body(query.body).operations)
         reply = _chosen(host, query)
         sig = host.signer.sign(query_reply_signing_bytes(host.scope, reply))
         return msgspec.structs.replace(reply, sig=sig)
