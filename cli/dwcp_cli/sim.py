@@ -225,7 +225,7 @@ def campaign(
 
 @sim.command()
 @click.option("--only", multiple=True, help="Test only this bug. Can be repeated.")
-@click.option("--seconds", type=float, default=460.0, show_default=True, help="Stop after this.")
+@click.option("--seconds", type=float, default=60.0, show_default=True, help="The limit for each bug.")
 @click.option(
     "--write",
     type=click.Path(path_type=Path),
@@ -240,11 +240,15 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
     unknown = sorted(set(only) - set(PLANTED))
     if unknown:
         raise click.UsageError(f"no planted bug {unknown[0]!r}: they are {', '.join(PLANTED)}")
-    began_s = time.monotonic()
     found: list[Caught] = []
+    bug_s = 0.0
+
+    def is_late() -> bool:
+        return time.monotonic() - bug_s > seconds
+
     for name in only or PLANTED:
         bug_s = time.monotonic()
-        caught = hunt(PLANTED[name], lambda: time.monotonic() - began_s > seconds)
+        caught = hunt(PLANTED[name], is_late)
         caught = replace(caught, seconds=round(time.monotonic() - bug_s, 2))
         found.append(caught)
         if output == "table":
