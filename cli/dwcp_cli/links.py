@@ -89,21 +89,23 @@ def predictions(record: EpochRecord, said: dict[str, StatusView]) -> list[dict[s
     """What a commit would cost under every protocol and leader, the quickest first.
 
     The leader measures how long its commits take. What exceeds the network's part there is the
-    time that members need for a round, and counts for all others too.
+    time that members need for a round, and grows with each protocol's work in a round.
     """
-    from dwcp_replica.core.modes.predict import Costs, fitted_costs, ranking
+    from dwcp_replica.core.modes.predict import Costs, fitted_costs, ranking, work_per_round
 
     matrix = delays_ms(record, said)
     if matrix is None:
         return []
     names = [member.name for member in record.members]
-    costs, runs, measured_ms = Costs(), None, None
+    unit_ms, runs, measured_ms = 0.0, None, None
     for status in said.values():
         if status.name == status.primary and status.modes and status.modes.commit_ms is not None:
             runs, measured_ms = (status.protocol, status.name), status.modes.commit_ms
             leader = names.index(status.name)
             costs = fitted_costs(status.protocol, leader, matrix, record.trust, measured_ms)
+            unit_ms = costs.handle_ms / work_per_round(status.protocol, len(names))
     protocols: tuple[Protocol, ...] = ("raft",) if record.trust == "Crash" else ("pbft", "raft")
+    costs_of = {p: Costs(handle_ms=unit_ms * work_per_round(p, len(names))) for p in protocols}
     return [
         {
             "protocol": protocol,
@@ -112,7 +114,7 @@ def predictions(record: EpochRecord, said: dict[str, StatusView]) -> list[dict[s
             "measured_ms": measured_ms if (protocol, names[one.leader]) == runs else None,
         }
         for protocol in protocols
-        for one in ranking(protocol, matrix, trust=record.trust, costs=costs)
+        for one in ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol])
     ]
 
 

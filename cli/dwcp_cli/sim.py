@@ -225,7 +225,9 @@ def campaign(
 
 @sim.command()
 @click.option("--only", multiple=True, help="Test only this bug. Can be repeated.")
-@click.option("--seconds", type=float, default=60.0, show_default=True, help="The limit for each bug.")
+@click.option(
+    "--seconds", type=float, default=60.0, show_default=True, help="The limit for each bug."
+)
 @click.option(
     "--write",
     type=click.Path(path_type=Path),

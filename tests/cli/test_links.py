@@ -37,7 +37,7 @@ def test_every_leader_is_predicted_and_the_one_that_runs_is_measured_beside() ->
     assert found["pbft", "demo-0"]["predicted_ms"] == pytest.approx(9.0, abs=0.01)
     assert found["pbft", "demo-0"]["measured_ms"] == 9.0
     other = found["raft", "demo-0"]["predicted_ms"]
-    assert other > 4 + 3 * 2, "four delays of 1 ms, and what members need for a round: over 2 ms"
+    assert other == pytest.approx(4 + 6 * 10 / 12, abs=0.01), "a delay more, and a sixth less work"
     assert {row["measured_ms"] for key, row in found.items() if key != ("pbft", "demo-0")} == {None}
     assert shown["links"]["demo-1"]["demo-2"]["rttUs"] == 2000
 

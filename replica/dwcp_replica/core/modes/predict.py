@@ -148,6 +148,17 @@ def fitted_costs(
     return Costs(handle_ms=low_ms)
 
 
+def work_per_round(protocol: Protocol, n: int) -> float:
+    """Messages and signatures that an average member processes in one round, with Byzantine trust.
+
+    If members share processors, a round takes time in proportion to this. Under both protocols a
+    member checks two quorums of signatures for an entry. Under PBFT it also gets two votes from
+    every other member, in three rounds. Under Raft it gets about four messages, in four rounds.
+    """
+    messages, rounds = (2 * (n - 1), 3) if protocol == "pbft" else (4, 4)
+    return (messages + 2 * quorum(n, "Byzantine")) / rounds
+
+
 def check_matrix(delay_ms: Matrix, client_ms: Sequence[float] | None) -> None:
     """Raise ValueError unless all delays are present and none is negative."""
     n = len(delay_ms)
