@@ -38,7 +38,7 @@ async def use(api: Api, processes: Processes, count: int) -> None:
 
 
 @pytest.mark.timeout(600)  # the programs may have to be built
-@pytest.mark.parametrize("count", [200, pytest.param(OBJECTS, marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("count", [OBJECTS])
 def test_a_kube_apiserver_has_no_other_store(
     tmp_path: Path, tell: Callable[[str], None], count: int
 ) -> None:
