@@ -70,7 +70,7 @@ def acceptable(core: Core, entry: Entry) -> Slot | str:
         return "body"
     if batch.stamp_ms < core.log.stamp_ms:
         return "stamp"
-    if abs(batch.stamp_ms - core.wall_ms) > skew_limit(core, batch):
+    if is_skewed(core, batch.stamp_ms):
         return "skew"
     slot = Slot.decoded(entry, batch)
     if any(core.pool.stale(digest) for digest in slot.requests):
@@ -80,15 +80,15 @@ def acceptable(core: Core, entry: Entry) -> Slot | str:
     return check_envelopes(core, batch) or slot
 
 
-def skew_limit(core: Core, batch: Batch) -> int:
-    """The maximum difference between the entry's timestamp and this replica's clock.
+def is_skewed(core: Core, stamp_ms: int) -> bool:
+    """True if an entry's timestamp is too far from this replica's clock.
 
-    There is no limit if the timestamp equals that of the entry before. An honest primary with a
-    slow clock must use it.
+    A timestamp in the future may repeat that of the entry before, because the agreed time cannot go
+    back. An old one may not, or a liar could stop the agreed time, and no lease would expire.
     """
-    if batch.stamp_ms == core.log.stamp_ms:
-        return 2**63
-    return core.record.parameters.max_clock_skew_ms
+    limit_ms = core.record.parameters.max_clock_skew_ms
+    latest_ms = max(core.wall_ms + limit_ms, core.log.stamp_ms)
+    return not core.wall_ms - limit_ms <= stamp_ms <= latest_ms
 
 
 def check_envelopes(core: Core, batch: Batch) -> str | None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from dwcp.wire.envelope import Batch, batch_digest
 from dwcp.wire.peer import Entry, Header, PrePrepare
-from dwcp.wire.records import scope_of
+from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.core.empty_entries import GAP_MS
 from replica.core.conversation import WALL_MS, Conversation
 
@@ -71,3 +72,18 @@ def test_a_primary_that_lets_time_pass_is_replaced() -> None:
     talk.wait(2000)
     assert {replica.standing().view for replica in talk.replicas[1:]} == {2}
     assert {replica._core.log.stamp_ms > WALL_MS + skew_ms for replica in talk.replicas} == {True}
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_a_leader_cannot_stop_the_agreed_time_by_repeating_a_timestamp(protocol: Protocol) -> None:
+    talk = Conversation(protocol=protocol)
+    talk.submit(0, "k", "on time")
+    talk.deliver()
+    last = talk.replicas[1].standing().last
+    for member in (1, 2, 3):  # time passes for all but the leader
+        talk.clock_behind_ms[member] = -2 * talk.genesis.parameters.max_clock_skew_ms
+    talk.clock_behind_ms[0] = 1000
+    talk.wait(50)
+    talk.submit(0, "k", "with the old timestamp")
+    talk.deliver()
+    assert [replica.standing().last for replica in talk.replicas] == [last + 1, last, last, last]
