@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import OrderedDict
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -93,7 +94,8 @@ class Ed25519Verifier:
     """
 
     def __init__(self, remembered_max: int = 65_536) -> None:
-        self._good: dict[bytes, None] = {}
+        # a plain dict would scan all deleted entries each time it looks for its oldest one
+        self._good: OrderedDict[bytes, None] = OrderedDict()
         self._remembered_max = remembered_max
 
     @staticmethod
@@ -118,7 +120,7 @@ class Ed25519Verifier:
     def _keep(self, name: bytes) -> None:
         self._good[name] = None
         if len(self._good) > self._remembered_max:
-            del self._good[next(iter(self._good))]
+            self._good.popitem(last=False)
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
         """True only when the signature is valid; False for anything malformed."""
