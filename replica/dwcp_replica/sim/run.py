@@ -273,6 +273,8 @@ class Simulation:
                 pairs = self._pairs(members, inbound=fault.inbound, outbound=fault.outbound)
                 self.world.cut(pairs)
                 self._later(for_ms, self.world.mend, pairs)
+            case plan.Interrupt():
+                self._interrupt(fault)
             case plan.Slow(member, _, for_ms, delay_ms):
                 name = self.hosts[member].name
                 self.world.slow[name] = delay_ms
@@ -293,6 +295,13 @@ class Simulation:
                 self._later(STOPPING_MS, self._do, plan.Crash(member, at_ms, down_ms))
             case _:
                 self._end_epoch(fault)
+
+    def _interrupt(self, fault: plan.Interrupt) -> None:
+        host = self.hosts[fault.member]
+        if host.up and host.core._core.raft.staged is not None:
+            self._do(plan.Cut((fault.member,), fault.at_ms, fault.for_ms))
+        else:
+            self._later(1, self._interrupt, fault)
 
     def _end_epoch(self, fault: plan.Fault) -> None:
         """Start a fault that ends the epoch."""

@@ -78,6 +78,15 @@ class Cut(_Timed):
 
 
 @dataclass(frozen=True, slots=True)
+class Interrupt(_Timed):
+    """A member is disconnected as soon as it has received a part of a new Raft leader's log."""
+
+    member: int
+    at_ms: int
+    for_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Slow(_Timed):
     """All messages of a member are delayed."""
 
@@ -175,6 +184,7 @@ Fault = (
     Crash
     | Stop
     | Cut
+    | Interrupt
     | Slow
     | Hang
     | Full
@@ -281,6 +291,8 @@ def derive(
         Random(f"{seed}/liars"), budget[: liars_of(n, trust)], protocol, everywhere=bool(switches)
     )
     series = _series(Random(f"{seed}/series"), n)
+    if protocol == "raft" and not series:
+        series = _interrupted(Random(f"{seed}/interrupted"), n)
     return Scenario(
         seed=seed,
         n=n,
@@ -392,6 +404,19 @@ def _series(dice: Random, n: int) -> tuple[Fault, ...]:
             return (away, *(Crash(m, at_ms + 950 + 60 * m, 30) for m in range(last)))
         case _:  # a leader continues alone, and returns when the others restart
             return (Cut((0,), at_ms, 200), *(Crash(m, at_ms + 195, 60 * m) for m in range(1, n)))
+
+
+def _interrupted(dice: Random, n: int) -> tuple[Fault, ...]:
+    """Possibly a member that misses an election, and is disconnected again while it catches up."""
+    if n < 3 or dice.random() >= SERIES_EVERY:
+        return ()
+    last, at_ms = n - 1, dice.randint(300, 500)
+    return (
+        Cut((last,), 10, at_ms),
+        Stop(0, at_ms, 40),
+        Lose(last, at_ms, 1000, "Fetch"),
+        Interrupt(last, at_ms, 1500),
+    )
 
 
 def _quiet(dice: Random) -> tuple[int, int]:

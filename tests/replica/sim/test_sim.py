@@ -23,6 +23,7 @@ from dwcp_replica.sim.scenario import (
     Fault,
     Full,
     Hang,
+    Interrupt,
     Lose,
     Refresh,
     Replace,
@@ -121,7 +122,7 @@ def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None
     assert {life.n for life in lives} == {1, 3, 4, 5, 7, 10, 13}
     kinds = {type(fault) for life in lives for fault in life.faults}
     assert kinds == {
-        *(Crash, Stop, Cut, Slow, Hang, Full, Lose, Rot, Amnesia),
+        *(Crash, Stop, Cut, Interrupt, Slow, Hang, Full, Lose, Rot, Amnesia),
         *(Refresh, Replace, Resize, Switch, Alarmed),
     }
     assert all(len(life.faulty) <= (life.n - 1) // 3 for life in lives if life.trust != "Crash")
