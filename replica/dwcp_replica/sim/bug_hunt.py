@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dwcp.wire.records import Protocol
+from dwcp_replica.core.state import Core
 from dwcp_replica.sim.campaign import attempt
 from dwcp_replica.sim.explore import Bound
 from dwcp_replica.sim.page import between, rewritten
@@ -32,6 +33,17 @@ class Patches:
         self._old.append((where, name, old))
         setattr(where, name, value)
         return old
+
+    def drop_records(self, where: Any, name: str, kind: type[Any]) -> None:
+        """Make a function of the engine store no records of this kind."""
+        proper = getattr(where, name)
+
+        def forgetting(core: Core, *arguments: Any) -> Any:
+            result = proper(core, *arguments)
+            core.out.persist[:] = [r for r in core.out.persist if not isinstance(r, kind)]
+            return result
+
+        self.set(where, name, forgetting)
 
     def undo(self) -> None:
         """Restore all attributes."""

@@ -99,31 +99,19 @@ def seal_made_anew(patches: Patches) -> None:
     patches.set(idle, "on_tick", on_tick)
 
 
-def _without(patches: Patches, where: Any, name: str, kind: type[Any]) -> None:
-    """Make a function store no records of this kind."""
-    proper = getattr(where, name)
-
-    def forgetting(core: Core, *arguments: Any) -> Any:
-        result = proper(core, *arguments)
-        core.out.persist[:] = [r for r in core.out.persist if not isinstance(r, kind)]
-        return result
-
-    patches.set(where, name, forgetting)
-
-
 def seal_not_durable(patches: Patches) -> None:
     """A replica sends its SEAL before the SEAL is on disk."""
-    _without(patches, seals, "seal_epoch", SealedRecord)
+    patches.drop_records(seals, "seal_epoch", SealedRecord)
 
 
 def slot_value_not_durable(patches: Patches) -> None:
     """A replica accepts a value in the slot without storing it."""
-    _without(patches, slot, "_accept", SlotVoteRecord)
+    patches.drop_records(slot, "_accept", SlotVoteRecord)
 
 
 def slot_prepared_not_durable(patches: Patches) -> None:
     """A replica sends COMMIT in the slot before the certificate is on disk."""
-    _without(patches, slot, "settle", SlotPreparedRecord)
+    patches.drop_records(slot, "settle", SlotPreparedRecord)
 
 
 def slot_votes_below(patches: Patches) -> None:

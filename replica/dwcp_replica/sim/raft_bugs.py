@@ -106,7 +106,7 @@ def _also_when_older(patches: Patches, then: Any) -> None:
     proper = follower_role.on_append
 
     def on_append(core: Core, sender: int, message: Append) -> None:
-        if message.term < core.view and core.mute is None and core.record.primary(message.term):
+        if message.term < core.view and core.mute is None:
             then(core, sender, message)
         proper(core, sender, message)
 

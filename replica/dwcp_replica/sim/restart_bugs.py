@@ -53,21 +53,9 @@ def forgetful_disk(patches: Patches) -> None:
     patches.set(Host, "crash", forget)
 
 
-def _without(patches: Patches, where: Any, name: str, kind: type[Any]) -> None:
-    """Make a function store no records of this kind."""
-    proper = getattr(where, name)
-
-    def forgetting(core: Core, *arguments: Any) -> Any:
-        result = proper(core, *arguments)
-        core.out.persist[:] = [r for r in core.out.persist if not isinstance(r, kind)]
-        return result
-
-    patches.set(where, name, forgetting)
-
-
 def entry_not_durable(patches: Patches) -> None:
     """A replica votes for an entry that is not on disk."""
-    _without(patches, Core, "append", EntryRecord)
+    patches.drop_records(Core, "append", EntryRecord)
 
 
 def cc_not_durable(patches: Patches) -> None:
@@ -81,7 +69,7 @@ def cc_not_durable(patches: Patches) -> None:
 
 def view_change_not_durable(patches: Patches) -> None:
     """A replica forgets its VIEW-CHANGE after a restart."""
-    _without(patches, view_change, "start", ViewChangeRecord)
+    patches.drop_records(view_change, "start", ViewChangeRecord)
 
 
 def view_change_made_anew(patches: Patches) -> None:
