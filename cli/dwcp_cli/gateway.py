@@ -8,9 +8,9 @@ import signal
 import sys
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
@@ -54,6 +54,8 @@ class Options:
     tls: TlsFiles | None
     probes: tuple[str, int] | None
     users: Path | None
+    worker: int | None = None
+    """This process's number, if several share the port."""
 
 
 @click.command()
@@ -108,6 +110,13 @@ class Options:
     help="The user file, with lines from `dwcp gateway-user`. Without it, anyone who "
     "reaches the gateway has its client's permissions.",
 )
+@click.option(
+    "--workers",
+    type=click.IntRange(1, 64),
+    default=1,
+    show_default=True,
+    help="Processes that share the port. Add one if the gateway uses a whole core.",
+)
 def gateway(
     data_dir: Path,
     listen: tuple[str, int],
@@ -118,18 +127,58 @@ def gateway(
     tls_client_authority: Path | None,
     probes: tuple[str, int] | None,
     users: Path | None,
+    workers: int,
 ) -> None:
     """Serve etcd's v3 API, gRPC and JSON on one port.
 
     Every answer is checked: enough replicas have signed it.
     """
+    files = tls_files(tls_certificate, tls_key, tls_client_authority)
+    options = Options(data_dir, listen, advertise, int(timeout_s * 1000), files, probes, users)
+    try:
+        if workers == 1:
+            _run(options)
+        else:
+            sys.exit(_run_workers(options, workers))
+    except OSError as error:
+        _cannot_listen(options, error)
+
+
+def _run_workers(options: Options, count: int) -> int:
+    """Run worker processes until one of them ends, and return its exit code."""
+    import multiprocessing.connection
+    import socket
+
+    host = options.listen[0]
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    # this fails if another gateway has the port; the workers would silently share it
+    with socket.create_server(options.listen, family=family) as alone:
+        listen = (host, alone.getsockname()[1])
+    workers = []
+    for number in range(count):
+        probes = options.probes and (options.probes[0], options.probes[1] + number)
+        own = replace(options, listen=listen, probes=probes, worker=number)
+        workers.append(multiprocessing.get_context("fork").Process(target=_run, args=(own,)))
+        workers[-1].start()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: workers[0].terminate())
+    ended = multiprocessing.connection.wait([worker.sentinel for worker in workers])
+    for worker in workers:
+        worker.terminate()
+    for worker in workers:
+        worker.join()
+    code = next(worker.exitcode or 0 for worker in workers if worker.sentinel in ended)
+    if code < 0:
+        click.echo(f"Error: a worker was killed by signal {-code}", err=True)
+    return code if code >= 0 else 128 - code
+
+
+def _run(options: Options) -> None:
     import uvloop
 
     from dwcp import errors
     from dwcp.gateway.logins import BadUsersError
 
-    files = tls_files(tls_certificate, tls_key, tls_client_authority)
-    options = Options(data_dir, listen, advertise, int(timeout_s * 1000), files, probes, users)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_serve(options))
@@ -137,13 +186,17 @@ def gateway(
         click.echo(f"Error: {error}", err=True)
         sys.exit(EXIT_NO_CLUSTER)
     except BadUsersError as error:
-        click.echo(f"Error: {users}: {error}", err=True)
+        click.echo(f"Error: {options.users}: {error}", err=True)
         sys.exit(EXIT_USERS)
     except OSError as error:
-        asked = [address for address in (listen, probes) if address is not None]
-        where = " or ".join(f"{host}:{port}" for host, port in asked)
-        click.echo(f"Error: can't listen on {where}: {error.strerror}", err=True)
-        sys.exit(EXIT_ADDRESS)
+        _cannot_listen(options, error)
+
+
+def _cannot_listen(options: Options, error: OSError) -> NoReturn:
+    asked = [address for address in (options.listen, options.probes) if address is not None]
+    where = " or ".join(f"{host}:{port}" for host, port in asked)
+    click.echo(f"Error: can't listen on {where}: {error.strerror}", err=True)
+    sys.exit(EXIT_ADDRESS)
 
 
 def tls_files(
@@ -160,11 +213,13 @@ def tls_files(
     try:
         files.context()
     except OSError as error:
-        raise click.UsageError(f"{certificate} and {key} can not be used: {error}") from None
+        raise click.UsageError(f"{certificate} and {key} cannot be used: {error}") from None
     return files
 
 
 async def _serve(options: Options) -> None:
+    from multiprocessing import parent_process
+
     from aiohttp import web
 
     from dwcp.console.server import Console
@@ -179,13 +234,17 @@ async def _serve(options: Options) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    if (parent := parent_process()) is not None:  # a worker must not outlive a killed parent
+        asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
     async with AsyncExitStack() as stack:
         backends = await open_backends(stack, options.data_dir, options.timeout_ms, options.users)
         metrics = GatewayMetrics()
         rpc = RpcServer(backends, metrics)
         console = Console(backends, _judge, _status_in(options.data_dir))
         runner = Gateway(backends, metrics, console).runner()
-        port = await stack.enter_async_context(open_port(runner, rpc, *options.listen, options.tls))
+        port = await stack.enter_async_context(
+            open_port(runner, rpc, *options.listen, options.tls, shared=options.worker is not None)
+        )
         if options.probes is not None:
             probes = probes_runner(backends.own, metrics)
             await probes.setup()
@@ -195,8 +254,9 @@ async def _serve(options: Options) -> None:
         scheme = "http" if options.tls is None else "https"
         url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
         backends.tell(options.advertise or url)
-        click.echo(f"etcd's API, gRPC and JSON, on {url}")
-        click.echo(f"Console: {url}/console/")
+        if not options.worker:
+            click.echo(f"etcd's API, gRPC and JSON, on {url}")
+            click.echo(f"Console: {url}/console/")
         collect_rarely()
         await stop.wait()
 

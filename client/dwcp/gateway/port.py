@@ -51,11 +51,18 @@ class _FirstBytes(asyncio.Protocol):
 
 @asynccontextmanager
 async def open_port(
-    runner: web.AppRunner, rpc: RpcServer, host: str, port: int, files: TlsFiles | None = None
+    runner: web.AppRunner,
+    rpc: RpcServer,
+    host: str,
+    port: int,
+    files: TlsFiles | None = None,
+    *,
+    shared: bool = False,
 ) -> AsyncIterator[int]:
     """Serve both until the end; the port, which is a free one for 0.
 
-    `runner` is set up and cleaned up here. Raises OSError, also when the files can't be used.
+    `runner` is set up and cleaned up here. Other processes can listen on a `shared` port, too.
+    Raises OSError, also when the files can't be used.
     """
     context = (
         None if files is None else renewing_context(structs.replace(files, protocols=PROTOCOLS))
@@ -67,7 +74,7 @@ async def open_port(
         http1 = runner.server
         stack.push_async_callback(rpc.stop)
         server = await asyncio.get_running_loop().create_server(
-            lambda: _FirstBytes(http1, rpc.connection), host, port, ssl=context
+            lambda: _FirstBytes(http1, rpc.connection), host, port, ssl=context, reuse_port=shared
         )
         stack.callback(server.close)
         yield server.sockets[0].getsockname()[1]

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import psutil
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -77,6 +78,32 @@ def test_two_gateways_serve_one_truth_through_a_crash(tmp_path: Path) -> None:
         for gateway in gateways:
             gateway.send_signal(signal.SIGTERM)
             assert await asyncio.wait_for(gateway.wait(), 10) == 0
+
+    cluster(tmp_path, scenario)
+
+
+def test_workers_share_a_port_and_end_together(tmp_path: Path) -> None:
+    async def scenario(_: Processes, directory: Path) -> None:
+        port = free_port()
+        gateway = await start(directory, port, "--workers", "2")
+        workers = psutil.Process(gateway.pid).children()
+        url = f"http://127.0.0.1:{port}"
+        counted = b'dwcp_gateway_requests_total{code="200",path="/v3/kv/put"}'
+        assert (await asyncio.to_thread(call, f"{url}/v3/kv/put", key="aw=="))[0] == 200
+        seen = set()
+        async with asyncio.timeout(20):
+            while len(seen) < 2:  # one worker has counted the put, and the other has not
+                seen.add(counted in (await asyncio.to_thread(get, f"{url}/metrics"))[1])
+        another = ["gateway", "--listen", f"127.0.0.1:{port}", "--workers", "2"]
+        assert CliRunner().invoke(command, another).exit_code == 4
+        workers[1].kill()
+        assert await asyncio.wait_for(gateway.wait(), 20) == 128 + signal.SIGKILL
+        assert not workers[0].is_running()
+        for how, code in ((signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)):
+            gateway = await start(directory, port, "--workers", "2")
+            gateway.send_signal(how)
+            await asyncio.wait_for(gateway.communicate(), 20)  # until no worker holds its output
+            assert gateway.returncode == code
 
     cluster(tmp_path, scenario)
 
@@ -168,7 +195,7 @@ def test_tls_that_can_not_be_is_refused_at_the_start(tmp_path: Path) -> None:
     found = CliRunner().invoke(command, certificate)
     assert (found.exit_code, "--tls-key" in found.output) == (2, True)
     found = CliRunner().invoke(command, [*certificate, "--tls-key", str(files.certificate)])
-    assert (found.exit_code, "can not be used" in found.output) == (2, True)
+    assert (found.exit_code, "cannot be used" in found.output) == (2, True)
 
 
 def test_without_a_cluster_it_says_so(tmp_path: Path) -> None:
