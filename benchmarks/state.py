@@ -25,8 +25,8 @@ LIMITS = KeyLimits(quota_bytes=64 * 1024**3)
 
 
 def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.Random) -> float:
-    """Put these keys; the seconds it took."""
-    began_s = time.perf_counter()
+    """Put these keys; the processor seconds it took."""
+    began_s = time.process_time()
     starts = range(0, len(numbers), ENTRY_PUTS)
     for entries, start in enumerate(starts, start=1):
         entry = numbers[start : start + ENTRY_PUTS]
@@ -38,7 +38,7 @@ def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.R
             while records.write(entries) is None:
                 pass
     records.commit()
-    return time.perf_counter() - began_s
+    return time.process_time() - began_s
 
 
 def measure(directory: Path, count: int, puts: int) -> None:

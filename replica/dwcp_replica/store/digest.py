@@ -23,12 +23,17 @@ core/trie.py defines the bytes of a node and their hash.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from binascii import hexlify
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Any, Final, Protocol
+from itertools import starmap
+from operator import itemgetter
+from typing import Final, Protocol
 
 from dwcp_replica.core.trie import (
     ABSENT,
+    DIGITS,
     EMPTY,
     FANOUT,
     INNER,
@@ -61,13 +66,16 @@ class Nodes(Protocol):
         ...
 
 
-_Change = tuple[bytes, bytes | None]
-"""A record's path and its entry in a leaf, or None if the record is removed."""
+_Change = tuple[bytes, bytes, bytes | None]
+"""A record's path in hexadecimal and in bytes, and its entry in a leaf or None to remove it."""
 _Ref = tuple[bytes, int]
 """An inner node's entry for a child: the child's hash, and the number of records below it."""
 
 _NO_REF: Final[_Ref] = (ABSENT, 0)
-_REFS: Final = struct.Struct(">" + "32sQ" * FANOUT)
+_REF: Final = struct.Struct(">32sQ")
+_HASHES: Final = struct.Struct(">x" + "32s8x" * FANOUT)
+_COUNTS: Final = struct.Struct(">x" + "32xQ" * FANOUT)
+_REF_AT: Final = {digit: 1 + nibble * REF_BYTES for nibble, digit in enumerate(DIGITS)}
 _HASHED_BYTES: Final = 64
 """The first part of a leaf's entry: path and value hash. The leaf's hash covers only this part."""
 
@@ -88,9 +96,11 @@ class Trie:
         listed: list[_Change] = []
         for key, value in changes.items():
             path = path_of(key, halves)
-            listed.append((path, None if value is None else _entry(path, key, value)))
+            listed.append(
+                (hexlify(path), path, None if value is None else _entry(path, key, value))
+            )
         if listed:
-            listed.sort()
+            listed.sort(key=itemgetter(0))
             self._update(b"", listed)
 
     def root_hash(self) -> bytes:
@@ -109,20 +119,23 @@ class Trie:
         node = self._nodes.get(place)
         if node is None or is_leaf(node):
             return self._update_leaf(place, node, changes)
-        refs = list(_REFS.unpack_from(node, 1))
-        for nibble, part in _parted(changes, len(place)):
-            at = 2 * nibble
-            refs[at : at + 2] = self._update(child_place(place, nibble), part)
-        if sum(refs[1::2]) > LEAF_RECORDS_MAX:
-            return self._put_inner(place, refs)
-        return self._put_leaf(place, self._gather(place, refs))
+        inner, depth, start = bytearray(node), len(place), 0
+        while start < len(changes):
+            child = changes[start][0][: depth + 1]
+            end = bisect_left(changes, (child + b"g",), start + 1)  # "g" follows all digits
+            _REF.pack_into(inner, _REF_AT[child[depth]], *self._update(child, changes[start:end]))
+            start = end
+        counts = _COUNTS.unpack(inner)
+        if sum(counts) > LEAF_RECORDS_MAX:
+            return self._put_inner(place, bytes(inner)), sum(counts)
+        return self._put_leaf(place, self._gather(place, counts))
 
     def _update_leaf(self, place: bytes, leaf: bytes | None, changes: Sequence[_Change]) -> _Ref:
         if leaf is None:  # the changes are sorted already
-            fresh = [entry for _, entry in changes if entry is not None]
+            fresh = [entry for _, _, entry in changes if entry is not None]
             return self._put(place, fresh) if fresh or not place else _NO_REF
         entries = _entries(leaf)
-        for path, entry in changes:
+        for _, path, entry in changes:
             if entry is None:
                 entries.pop(path, None)
             else:
@@ -140,15 +153,16 @@ class Trie:
         parts: list[list[bytes]] = [[] for _ in range(FANOUT)]
         for entry in entries:
             parts[nibble_at(entry, len(place))].append(entry)
-        refs: list[bytes | int] = []
-        for nibble, part in enumerate(parts):
-            refs += self._put(child_place(place, nibble), part) if part else _NO_REF
-        return self._put_inner(place, refs)
+        refs = (
+            self._put(child_place(place, nibble), part) if part else _NO_REF
+            for nibble, part in enumerate(parts)
+        )
+        return self._put_inner(place, INNER + b"".join(starmap(_REF.pack, refs))), len(entries)
 
-    def _gather(self, place: bytes, refs: list[bytes | int]) -> list[bytes]:
+    def _gather(self, place: bytes, counts: Sequence[int]) -> list[bytes]:
         """Remove small children and return their entries, which now fit into a single leaf."""
         entries: list[bytes] = []
-        for nibble, count in enumerate(refs[1::2]):
+        for nibble, count in enumerate(counts):
             if count:
                 child = child_place(place, nibble)
                 leaf = self._nodes.get(child)
@@ -163,11 +177,9 @@ class Trie:
         hashed = LEAF + b"".join([entry[:_HASHED_BYTES] for entry in entries])
         return sha256(hashed).digest(), len(entries)
 
-    def _put_inner(self, place: bytes, refs: list[bytes | int]) -> _Ref:
-        self._nodes.set(place, INNER + _REFS.pack(*refs))
-        hashes: Any = refs[::2]
-        counts: Any = refs[1::2]
-        return sha256(INNER + b"".join(hashes)).digest(), sum(counts)
+    def _put_inner(self, place: bytes, inner: bytes) -> bytes:
+        self._nodes.set(place, inner)
+        return sha256(INNER + b"".join(_HASHES.unpack(inner))).digest()
 
 
 def _entry(path: bytes, key: bytes, value: bytes) -> bytes:
@@ -178,31 +190,16 @@ def _entry(path: bytes, key: bytes, value: bytes) -> bytes:
 def _entries(leaf: bytes) -> dict[bytes, bytes]:
     """Split a leaf into its entries, by path and in order."""
     found: dict[bytes, bytes] = {}
-    at = 1
-    while at < len(leaf):
-        end = at + 66 + int.from_bytes(leaf[at + 64 : at + 66], "big")
+    at, size = 1, len(leaf)
+    while at < size:
+        end = at + 66 + leaf[at + 64] * 256 + leaf[at + 65]
         found[leaf[at : at + 32]] = leaf[at:end]
         at = end
     return found
-
-
-def _parted(changes: Sequence[_Change], depth: int) -> Iterator[tuple[int, Sequence[_Change]]]:
-    """Group sorted changes by the child that they belong to."""
-    start, end = 0, len(changes)
-    while start < end:
-        nibble = nibble_at(changes[start][0], depth)
-        after = start + 1
-        while after < end and nibble_at(changes[after][0], depth) == nibble:
-            after += 1
-        yield nibble, changes[start:after]
-        start = after
 
 
 def _count(node: bytes) -> int:
     """The number of records below a node."""
     if is_leaf(node):
         return sum(1 for _ in entries_of(node))
-    return sum(
-        int.from_bytes(node[at + 32 : at + REF_BYTES], "big")
-        for at in range(1, len(node), REF_BYTES)
-    )
+    return sum(_COUNTS.unpack(node))
