@@ -38,7 +38,7 @@ from dwcp.results import Header
 from dwcp.session import SessionCore
 from dwcp.timeout_message import what_is_missing
 from dwcp.watch import Watch, Watches
-from dwcp.wire.envelope import Busy, Envelope, Rejected
+from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.hello import client_hello
 from dwcp.wire.operations import Operation
@@ -103,6 +103,7 @@ class Client(Calls):
         self._watches = Watches(checker, self._send_pull, self._history, self._on_lie)
         self._document_file, self._via = document_file, None if via is None else frozenset(via)
         self._documents: Documents | None = None
+        self._claimed: int | None = None
         self._named: set[str] = set()
         self._futures: dict[int, asyncio.Future[Answered]] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -448,7 +449,16 @@ class Client(Calls):
         self._core.tick(now_ms)
         if self._core.wants_session(now_ms):
             self._core.open(secrets.token_bytes(16), time.time_ns() // 1_000_000, now_ms)
+        self._claim_session()
         self._obey(self._core.poll(now_ms))
+
+    def _claim_session(self) -> None:
+        """Without a claim, replicas send each reply to every process that uses this client key."""
+        session = self._core.session
+        if session is not None and session != self._claimed:
+            self._claimed = session
+            for connection in self._connections:
+                connection.send(msgspec.msgpack.encode(ClaimSession(session)))
 
     def _obey(self, out: Output) -> None:
         encoded: tuple[Envelope | Query, bytes] | None = None
@@ -532,6 +542,7 @@ class Client(Calls):
     def _on_change(self, member: int, up: bool) -> None:
         self._watches.changed(member, up=up)
         if up:
+            self._claimed = None
             self._core.connected(member)
         else:
             self._core.disconnected(member, _now_ms())

@@ -142,7 +142,7 @@ class LoopbackMember:
             if self.loses:
                 self.loses -= 1
             elif self.runner is not None:
-                self.replies.deliver(outcome.client, self.reply(outcome))
+                self.replies.deliver(outcome.client, outcome.session, self.reply(outcome))
         if self.pulls.is_behind():
             self.pulls.catch_up()
 

@@ -411,3 +411,16 @@ def test_public_names_are_those_listed() -> None:
         assert source.count(name) >= 2, f"{name} is not imported for type checkers"
     with pytest.raises(AttributeError, match="no attribute 'Nothing'"):
         _ = dwcp.Nothing  # type: ignore[attr-defined]
+
+
+def test_clients_that_share_a_key_do_not_get_each_others_replies() -> None:
+    async def scenario(loopback: Loopback, client: Client) -> None:
+        async with client_of(loopback) as other:
+            await other.put("other", "connected")
+            for number in range(20):
+                await client.put("k", str(number))
+            await other.put("other", "has read all earlier replies")
+            # from each member, the replies that open the session and may overtake the claim
+            assert other.refused.get("unknown-request", 0) <= 3 * len(other.connected)
+
+    cluster(scenario)

@@ -77,6 +77,15 @@ class Batch(Struct, frozen=True, array_like=True):
     switch: Switch | None = None
 
 
+class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
+    """Tells a replica that this connection uses a session. It replaces any earlier claim.
+
+    The session's replies then skip the other connections of the same client key.
+    """
+
+    session: Count
+
+
 class Reply(Struct, frozen=True, array_like=True, tag="reply"):
     """A replica's signed answer to an executed envelope.
 

@@ -2,7 +2,8 @@
 
 The server first sends a nonce and its public key. The client answers with its own key and a
 signature over both. The handshake uses keys because member numbers change between epochs. After
-that, this connection carries every reply for that client key, wherever the request was sent.
+that, this connection carries the replies for that client key, wherever the request was sent,
+except those of sessions that only other connections have claimed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import NONCE_BYTES, ClientHello, ServerHello, client_hello_signing_bytes
 from dwcp.wire.query import Query
 from dwcp.wire.watch import Pull
@@ -184,6 +185,8 @@ class ConnectHandler:
         match decode_frame(frame):
             case Envelope() as envelope:
                 service.admit(envelope, answers.answer)
+            case ClaimSession(session):
+                service.replies.claim(client, session, answers)
             case Query() as query:
                 service.ask(query, answers.answer)
             case Pull() as pull:

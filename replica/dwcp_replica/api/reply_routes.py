@@ -104,27 +104,46 @@ class Receiver(Protocol):
 
 
 class ReplyRoutes:
-    """Routes each reply to all connections of its client, and to any HTTP request that waits for
-    it."""
+    """Routes each reply to its client's connections, and to any HTTP request that waits for it.
+
+    Many processes may share one client key. A reply goes to the connections that have claimed its
+    session. If there are none, it goes to all of the client's, so a late claim loses nothing.
+    """
 
     def __init__(self) -> None:
         self._outlets: dict[bytes, set[Receiver]] = {}
         self._waiting: dict[bytes, list[asyncio.Future[Answer]]] = {}
+        self._claims: dict[Receiver, tuple[bytes, int]] = {}
+        self._claimed: dict[tuple[bytes, int], set[Receiver]] = {}
         self.connections = 0
 
     @contextmanager
     def connected(self, client: bytes, outlet: Receiver) -> Iterator[None]:
-        """The outlet gets every reply of this client key while the block runs."""
+        """The outlet gets the replies of this client key while the block runs."""
         self._outlets.setdefault(client, set()).add(outlet)
         self.connections += 1
         try:
             yield
         finally:
             self.connections -= 1
+            self._release(outlet)
             outlets = self._outlets[client]
             outlets.remove(outlet)
             if not outlets:
                 del self._outlets[client]
+
+    def claim(self, client: bytes, session: int, outlet: Receiver) -> None:
+        """Note which session a connection uses."""
+        self._release(outlet)
+        if session:  # all connections use session 0 to open their own
+            self._claims[outlet] = (client, session)
+            self._claimed.setdefault((client, session), set()).add(outlet)
+
+    def _release(self, outlet: Receiver) -> None:
+        if (claim := self._claims.pop(outlet, None)) is not None:
+            self._claimed[claim].remove(outlet)
+            if not self._claimed[claim]:
+                del self._claimed[claim]
 
     def dismiss(self, stays: Callable[[bytes], bool]) -> None:
         """Close the connections of revoked clients."""
@@ -150,12 +169,12 @@ class ReplyRoutes:
         """True if anyone waits here for this reply. Otherwise it need not be signed."""
         return client in self._outlets or request in self._waiting
 
-    def deliver(self, client: bytes, reply: Reply | Committed) -> None:
+    def deliver(self, client: bytes, session: int, reply: Reply | Committed) -> None:
         """Hand a reply to everyone who waits for it."""
         for future in self._waiting.get(reply.request, ()):
             if not future.done():
                 future.set_result(reply)
-        outlets = self._outlets.get(client)
+        outlets = self._claimed.get((client, session)) or self._outlets.get(client)
         if outlets:
             frame = encode_answer(reply)
             for outlet in outlets:

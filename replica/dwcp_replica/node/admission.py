@@ -200,7 +200,7 @@ class Admission:
             if self.replies.wants(outcome.client, outcome.request):
                 reply = self._reply(outcome)
                 if reply is not None:
-                    self.replies.deliver(outcome.client, reply)
+                    self.replies.deliver(outcome.client, outcome.session, reply)
 
     def _take(
         self,

@@ -29,7 +29,7 @@ async def test_a_reply_goes_to_all_who_wait_and_nobody_else() -> None:
             assert replies.wants(b"a", bytes(32))
             assert replies.wants(b"c", REPLY.request)
             assert not replies.wants(b"c", b"x" * 32)
-            replies.deliver(b"a", REPLY)
+            replies.deliver(b"a", 1, REPLY)
             assert waiting.result() == REPLY
         frames = [await first.get(), await second.get()]
         assert frames == [encode_answer(REPLY)] * 2
@@ -69,3 +69,15 @@ async def test_an_outlet_counts_bytes_too(monkeypatch: pytest.MonkeyPatch) -> No
     assert not overflows
     outlet.put(b"x")
     assert overflows == [True]
+
+
+@in_loop
+async def test_a_claim_ends_with_its_connection() -> None:
+    replies, stays, leaves = ReplyRoutes(), Outlet(pytest.fail), Outlet(pytest.fail)
+    with replies.connected(b"a", stays):
+        with replies.connected(b"a", leaves):
+            replies.claim(b"a", 1, leaves)
+            replies.deliver(b"a", 1, REPLY)
+            assert await stays.get(lambda: b"nothing") == b"nothing"
+        replies.deliver(b"a", 1, REPLY)
+        assert await stays.get(lambda: b"nothing") == encode_answer(REPLY)
