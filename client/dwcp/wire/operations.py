@@ -473,13 +473,11 @@ Result = (
 
 def reads_only(operation: Operation) -> bool:
     """True if the operation can never change anything."""
-    match operation:
-        case TxnRequest(success=success, failure=failure):
-            return all(map(reads_only, success)) and all(map(reads_only, failure))
-        case AlarmRequest(action=action):
-            return action == "GET"
-        case _:
-            return isinstance(operation, _READS)
+    if type(operation) is TxnRequest:
+        return all(map(reads_only, operation.success)) and all(map(reads_only, operation.failure))
+    return (
+        operation.action == "GET" if type(operation) is AlarmRequest else type(operation) in _READS
+    )
 
 
 _READS: Final = (
@@ -497,7 +495,11 @@ _READS: Final = (
 
 def nests_too_deep(operation: Operation) -> bool:
     """True if transactions are nested more deeply than MAX_TXN_DEPTH."""
-    level = [operation] if isinstance(operation, TxnRequest) else []
+    if type(operation) is not TxnRequest:
+        return False
+    if TxnRequest not in map(type, (*operation.success, *operation.failure)):
+        return False
+    level = [operation]
     for _ in range(MAX_TXN_DEPTH):
         if not level:
             return False

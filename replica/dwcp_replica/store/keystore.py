@@ -135,7 +135,7 @@ class KeyStore:
 
         Each gives an empty PutResponse, which does not count towards the size of the answer.
         """
-        run: Iterable[Operation] = (operations[at] for at in range(start, len(operations)))
+        run: Iterable[Operation] = map(operations.__getitem__, range(start, len(operations)))
         if self.access.of(client) is not None:
             run = takewhile(lambda one: self._may_put(client, one), run)
         return self.keys.put_run(run)
@@ -162,13 +162,11 @@ class KeyStore:
         if result is None:
             result = self._execute(operation, answer_bytes_max)
             self.keys.end_revision()
-        match result:
-            case LeaseTimeToLiveResponse(keys=keys):
-                return result, sum(map(len, keys))
-            case LeaseLeasesResponse(leases=leases):
-                return result, len(leases) * ID_OVERHEAD_BYTES
-            case _:
-                return result, answer_bytes(result)
+        if type(result) is LeaseTimeToLiveResponse:
+            return result, sum(map(len, result.keys))
+        if type(result) is LeaseLeasesResponse:
+            return result, len(result.leases) * ID_OVERHEAD_BYTES
+        return result, answer_bytes(result)
 
     def _execute(self, operation: KeyOperation, answer_bytes_max: int) -> Result:
         match operation:

@@ -152,10 +152,8 @@ class Mvcc:
         """Write one key."""
         live = self.live(request.key)
         previous = None if live is None else live.now
-        prev_kv = None if previous is None else shown(request.key, previous)
-        if not request.prev_kv:
-            prev_kv = None
-        elif prev_kv is not None and stored_bytes(prev_kv) > answer_bytes_max:
+        prev_kv = shown(request.key, previous) if request.prev_kv and previous else None
+        if prev_kv is not None and stored_bytes(prev_kv) > answer_bytes_max:
             return failures.too_large(answer_bytes_max)
         value, lease = request.value, request.lease
         if previous is not None:

@@ -44,6 +44,7 @@ from dwcp.wire.operations import (
     Operation,
     PutRequest,
     PutResponse,
+    RangeRequest,
     Result,
     SessionClosed,
     SessionOpened,
@@ -434,6 +435,8 @@ class Store:
 
         Returns its result, and the result's size within the envelope's answer.
         """
+        if type(operation) is RangeRequest or type(operation) is TxnRequest:  # the usual ones first
+            return self._keys.execute(operation, left_bytes, client)
         match operation:
             case Command(payload):
                 return self._command(payload, client, left_bytes)

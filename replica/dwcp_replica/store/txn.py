@@ -11,7 +11,6 @@ All changes get the same revision. The steps are those of etcd:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
@@ -24,7 +23,6 @@ from dwcp.wire.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     Failure,
-    KeyValue,
     Operation,
     PutRequest,
     PutResponse,
@@ -54,24 +52,23 @@ _ABSENT: Final = Version(create_revision=0, mod_revision=0, version=0, value=b""
 
 def check(operation: Operation) -> Failure | None:
     """Check whether an operation is valid, independently of the state. Returns None if it is."""
-    match operation:
-        case PutRequest(key=key):
-            if key and len(key) > MAX_KEY_BYTES:
-                return failures.KEY_TOO_LONG
-            return _check_put(operation)
-        case RangeRequest(key=key) | DeleteRangeRequest(key=key):
-            return None if key else failures.KEY_NOT_PROVIDED
-        case TxnRequest():
-            if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
-                return failure
-            return None if _writes_once(operation) else failures.DUPLICATE_KEY
-        case _:
-            return None
+    if type(operation) is PutRequest:
+        return _check_put(operation)
+    if type(operation) is RangeRequest or type(operation) is DeleteRangeRequest:
+        return None if operation.key else failures.KEY_NOT_PROVIDED
+    if type(operation) is not TxnRequest:
+        return None
+    if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
+        return failure
+    is_valid = _writes_once(operation.success) and _writes_once(operation.failure)
+    return None if is_valid else failures.DUPLICATE_KEY
 
 
 def _check_put(request: PutRequest) -> Failure | None:
     if not request.key:
         return failures.KEY_NOT_PROVIDED
+    if len(request.key) > MAX_KEY_BYTES:
+        return failures.KEY_TOO_LONG
     if request.ignore_value and request.value:
         return failures.VALUE_PROVIDED
     if request.ignore_lease and request.lease:
@@ -114,8 +111,9 @@ class _Touched:
         return any(low <= key < high for low, high in self.deletes)
 
 
-def _writes_once(request: TxnRequest) -> bool:
-    return _touched(request.success) is not None and _touched(request.failure) is not None
+def _writes_once(branch: tuple[TxnOperation, ...]) -> bool:
+    is_simple = not branch or (len(branch) == 1 and type(branch[0]) is not TxnRequest)
+    return is_simple or _touched(branch) is not None
 
 
 def _touched(branch: tuple[TxnOperation, ...]) -> _Touched | None:
@@ -158,8 +156,7 @@ def _interval(request: DeleteRangeRequest) -> tuple[bytes, bytes]:
 # --- execution ------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class _Taken:
+class _Taken(msgspec.Struct, frozen=True):
     """A transaction whose branch has been chosen, like those of the nested transactions."""
 
     succeeded: bool
@@ -206,13 +203,11 @@ class Transactions:
     def _check(
         self, operations: list[PutRequest | RangeRequest | DeleteRangeRequest]
     ) -> Failure | None:
-        puts = [operation for operation in operations if isinstance(operation, PutRequest)]
-        ranges = [operation for operation in operations if isinstance(operation, RangeRequest)]
-        for put in puts:
-            if (failure := self._keys.check_put(put)) is not None:
+        for put in operations:
+            if type(put) is PutRequest and (failure := self._keys.check_put(put)):
                 return failure
-        for range_ in ranges:
-            if (failure := self._keys.check_range(range_)) is not None:
+        for read in operations:
+            if type(read) is RangeRequest and (failure := self._keys.check_range(read)):
                 return failure
         return None
 
@@ -260,15 +255,13 @@ class Transactions:
 
 def answer_bytes(result: object) -> int:
     """The size of a key operation's result, as it counts towards the envelope's answer."""
-    match result:
-        case PutResponse(prev_kv=KeyValue() as kv):
-            return stored_bytes(kv)
-        case RangeResponse(kvs=kvs) | DeleteRangeResponse(prev_kvs=kvs):
-            return sum(map(stored_bytes, kvs))
-        case TxnResponse(responses=responses):
-            return sum(map(answer_bytes, responses))
-        case _:
-            return 0
+    if type(result) is PutResponse:
+        return 0 if result.prev_kv is None else stored_bytes(result.prev_kv)
+    if type(result) is RangeResponse:
+        return sum(map(stored_bytes, result.kvs))
+    if type(result) is DeleteRangeResponse:
+        return sum(map(stored_bytes, result.prev_kvs))
+    return sum(map(answer_bytes, result.responses)) if type(result) is TxnResponse else 0
 
 
 def _compare(comparison: Compare, version: Version) -> bool:

@@ -21,6 +21,9 @@ class UndoRecords:
         """See Reading. Returns nothing if `high` is not above `low`."""
         if high is not None and high <= low:
             return iter(())
+        if low and high == low + b"\0":  # a scan would sort all changes that are still in memory
+            value = self.get(low)
+            return iter(() if value is None else ((low, value),))
         return self.records.scan(low, high, reverse=reverse)
 
     def set(self, key: bytes, value: bytes) -> None:
