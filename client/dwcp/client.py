@@ -27,6 +27,7 @@ import msgspec
 from dwcp import errors
 from dwcp.calls import Calls, as_bytes
 from dwcp.connection import Connection, Incoming
+from dwcp.deadlines import Deadlines
 from dwcp.directory import CLIENT_KEY_FILE, checked, pinned, read_directory
 from dwcp.epoch_follower import EpochFollower, revoked
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
@@ -106,6 +107,7 @@ class Client(Calls):
         self._claimed: int | None = None
         self._named: set[str] = set()
         self._futures: dict[int, asyncio.Future[Answered]] = {}
+        self._deadlines = Deadlines(self._late)
         self._tasks: list[asyncio.Task[None]] = []
         self._running = False
         self._failure: BaseException | None = None
@@ -225,6 +227,7 @@ class Client(Calls):
                 self._obey(self._core.poll(_now_ms()))
         finally:
             self._running = False
+            self._deadlines.close()
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
@@ -371,11 +374,11 @@ class Client(Calls):
         future: asyncio.Future[Answered] = loop.create_future()
         self._futures[ticket] = future
         self._wake.set()
-        timer = loop.call_later(deadline_ms / 1000, self._late, ticket, deadline_ms)
+        self._deadlines.add(loop, ticket, deadline_ms)
         try:
             return await future
         finally:
-            timer.cancel()
+            self._deadlines.remove(ticket)
             if self._futures.pop(ticket, None) is not None:  # its caller was cancelled
                 self._core.cancel(ticket)
 

@@ -198,6 +198,7 @@ class WebSocket(asyncio.Protocol):
             return
         self._heard = True
         core = self._core
+        was_open = core.state is State.OPEN
         core.receive_data(data)
         try:
             for event in core.events_received():
@@ -209,7 +210,8 @@ class WebSocket(asyncio.Protocol):
             self._end(ProtocolFault("bad-frame"))
         if core.handshake_exc is not None:
             self._end(_refused(core.handshake_exc))
-        self._changed.set()
+        if self._frames or not was_open:  # a listener need not wake up for each frame
+            self._changed.set()
         if core.writes:
             self.flush()
 

@@ -10,9 +10,10 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from dwcp import errors
 from dwcp.client import Client
@@ -58,8 +59,7 @@ _FOR_ROOT: Final = frozenset(
 """Methods that only an administrator may call, as in etcd."""
 
 
-@dataclass(frozen=True, slots=True)
-class Caller:
+class Caller(Struct, frozen=True):
     """What a caller shows: a token, and the common name of its certificate; empty without."""
 
     token: str = ""

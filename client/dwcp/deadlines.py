@@ -1,0 +1,50 @@
+"""The deadlines of all waiting calls, on one timer: a timer for each call is slow."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final
+
+APART_S_MIN: Final = 0.01
+"""Each check looks at all calls, so checks are at least this far apart."""
+
+
+class Deadlines:
+    """Calls `on_late` with the ticket and timeout of each call that is not removed in time."""
+
+    def __init__(self, on_late: Callable[[int, int], None]) -> None:
+        self._on_late = on_late
+        self._calls: dict[int, tuple[float, int]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._next_s = math.inf
+
+    def add(self, loop: asyncio.AbstractEventLoop, ticket: int, timeout_ms: int) -> None:
+        """Start a call's timeout."""
+        due_s = loop.time() + timeout_ms / 1000
+        self._calls[ticket] = (due_s, timeout_ms)
+        if due_s < self._next_s:
+            self._check_at(loop, due_s)
+
+    def remove(self, ticket: int) -> None:
+        """Forget a call that has ended."""
+        self._calls.pop(ticket, None)
+
+    def close(self) -> None:
+        """Stop the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check_at(self, loop: asyncio.AbstractEventLoop, due_s: float) -> None:
+        self.close()
+        self._timer, self._next_s = loop.call_at(due_s, self._check, loop), due_s
+
+    def _check(self, loop: asyncio.AbstractEventLoop) -> None:
+        now_s, self._next_s = loop.time(), math.inf
+        for ticket, (due_s, timeout_ms) in list(self._calls.items()):
+            if due_s <= now_s:
+                del self._calls[ticket]
+                self._on_late(ticket, timeout_ms)
+        if self._calls:
+            self._check_at(loop, max(min(self._calls.values())[0], now_s + APART_S_MIN))
