@@ -96,8 +96,8 @@ def path_of(key: bytes, halves: dict[bytes, bytes] | None = None) -> bytes:
     """
     if key[:1] != EVENT_KIND or len(key) != EVENT_KEY_BYTES:
         return sha256(key).digest()
-    revision, place = key[:9], key[9:]
-    together = key[:12] + _RUN_OF[key[12]] if any(place) else revision[:8] + _RUN_OF[revision[8]]
+    is_first = key.endswith(b"\0\0\0\0")  # of its revision
+    together = key[:8] + _RUN_OF[key[8]] if is_first else key[:12] + _RUN_OF[key[12]]
     half = None if halves is None else halves.get(together)
     if half is None:
         half = sha256(together).digest()[:16]

@@ -1,14 +1,15 @@
 """Holds the pulls of watching clients until a matching event happens.
 
 A pull is answered as soon as a matching event exists. After `PROGRESS_S` it gets an empty answer,
-which tells the client the current revision. Each event is matched against the waiting pulls once:
-by lookup for pulls of a single key, and one by one for the rest.
+which tells the client the current revision. Only the keys that were written are matched against
+the waiting pulls, so events that nobody watches are never read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -88,7 +89,7 @@ class PendingPulls:
 
     def is_behind(self) -> bool:
         """True if there are new revisions to match against the waiting pulls."""
-        return self._store.revision != self._told_revision
+        return bool(self._waiting) and self._store.revision != self._told_revision
 
     def catch_up(self) -> None:
         """Schedule the matching of new revisions."""
@@ -142,31 +143,16 @@ class PendingPulls:
 
     def _matched(self) -> Iterator[_Waiting]:
         """The pulls that new events may match."""
-        revision = self._store.revision
-        if not self._waiting or revision <= self._seen_revision:
-            self._seen_revision = revision
+        self._seen_revision = self._store.revision
+        written = self._store.key_store.keys.take_written()  # None after a state transfer
+        if not self._waiting or written == set():
             return
-        new = set(self._arrived)
-        exact: dict[bytes, list[_Waiting]] = {}
-        spans: list[_Waiting] = []
+        keys, new = sorted(written or ()), set(self._arrived)
         for waiting in self._waiting.values():
-            if waiting in new:
-                continue  # search the whole history
-            if waiting.pull.range_end:
-                spans.append(waiting)
-            else:
-                exact.setdefault(waiting.pull.key, []).append(waiting)
-        keys = self._store.key_store.keys
-        start = max(self._seen_revision, keys.head.compacted - 1) + 1
-        self._seen_revision = revision
-        for _, event in keys.events((start, 0), revision + 1):
-            yield from exact.pop(event.key, ())
-            hit = [waiting for waiting in spans if covers(waiting.pull, event.key)]
-            if hit:
-                yield from hit
-                spans = [waiting for waiting in spans if not covers(waiting.pull, event.key)]
-            if not (spans or exact):
-                return
+            at = bisect_left(keys, waiting.pull.key)
+            may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
+            if may_match and waiting not in new:  # a new pull searches the whole history
+                yield waiting
 
     def _is_here(self, waiting: _Waiting) -> bool:
         return self._waiting.get((waiting.answer, waiting.pull.watch)) is waiting

@@ -44,10 +44,10 @@ def put_run(
     index: KeyIndex,
     operations: Iterable[Operation],
     free_bytes: int,
-) -> int:
+) -> list[bytes]:
     """Execute the plain puts at the beginning of `operations`, each in its own revision.
 
-    Returns their number. The run ends before an operation that is not a put, is invalid, exceeds
+    Returns their keys. The run ends before an operation that is not a put, is invalid, exceeds
     the quota, has a lease, or needs the old value, and before a put to a key that was deleted
     before.
 
@@ -55,7 +55,7 @@ def put_run(
     is the same, and tuples are faster.
     """
     get, written = records.get, dict[bytes, bytes]()
-    revision, history, done = head.revision, head.history, 0
+    revision, history, done = head.revision, head.history, []
     for put in operations:
         if type(put) is not PutRequest or put.lease or put.prev_kv:
             break
@@ -88,9 +88,9 @@ def put_run(
         written[live_key] = encode((now, (place, jump, further)))
         history = sha256(history + encode((key, now))).digest()
         head.stored_bytes += len(key) + len(value) + VERSION_OVERHEAD_BYTES
-        done += 1
+        done.append(key)
     if done:
-        head.revision, head.history = head.revision + done, history
+        head.revision, head.history = head.revision + len(done), history
         records.update(written)
         index.keep()
     return done

@@ -140,6 +140,12 @@ class Mvcc:
         self._quota_bytes = quota_bytes
         self._sub = 0
         self._index = KeyIndex(records)
+        self._written: set[bytes] | None = None
+
+    def take_written(self) -> set[bytes] | None:
+        """The keys that may have changed since the last call, for watches. None at the first."""
+        written, self._written = self._written, set()
+        return written
 
     @property
     def revision(self) -> int:
@@ -183,7 +189,10 @@ class Mvcc:
         if self.head.full or self.head.raised:
             return 0
         free_bytes = self._quota_bytes - self.head.stored_bytes
-        return put_run(self.head, self._records, self._index, operations, free_bytes)
+        keys = put_run(self.head, self._records, self._index, operations, free_bytes)
+        if self._written is not None:
+            self._written.update(keys)
+        return len(keys)
 
     def range(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read keys at the newest revision or at an older one."""
@@ -395,6 +404,8 @@ class Mvcc:
         )
         self.head.history = sha256(self.head.history + encode((key, now))).digest()
         self._sub += 1
+        if self._written is not None:
+            self._written.add(key)
 
     def _attach(self, key: bytes, old: int, new: int) -> None:
         if old != new:
