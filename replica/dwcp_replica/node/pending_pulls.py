@@ -116,12 +116,14 @@ class PendingPulls:
 
     async def _serve(self) -> None:
         began_s = time.monotonic()
-        for waiting in self._due():
+        due = self._due()
+        for waiting in due:
             self._answer(waiting)
             if time.monotonic() - began_s > SLICE_S_MAX:
                 await asyncio.sleep(0)
                 if self._store.target is not None:
-                    return  # its pulls are answered when there is a state again
+                    self._arrived += due  # or their events would count as already examined
+                    return
                 began_s = time.monotonic()
 
     def _due(self) -> list[_Waiting]:
