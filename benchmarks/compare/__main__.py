@@ -10,6 +10,7 @@ import asyncio
 import os
 import platform
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Coroutine
@@ -107,6 +108,7 @@ class Comparison:
             for watchers in (0, loads.WATCHERS):
                 work = loads.watched(endpoint, watchers, self.seconds)
                 await self.load(name, f"puts with {watchers} watchers", 1, work)
+        await self._processes()
         await self._folded()
 
     async def _folded(self) -> None:
@@ -120,8 +122,7 @@ class Comparison:
             alone = loads.dwcp(self.raft.directory, clients, self.seconds, "--no-fold")
             await self.load("DWCP Datacenter", "puts, not folded", clients, alone)
 
-    async def once(self) -> None:
-        """Many processes take long to start, so this is measured once."""
+    async def _processes(self) -> None:
         for name, kind, target in (
             ("etcd", "etcd", self.etcd.endpoints[0].removeprefix("http://")),
             ("DWCP Datacenter", "dwcp", self.raft.directory),
@@ -134,8 +135,10 @@ def about(comparison: Comparison, rounds: int) -> dict[str, Any]:
     commit = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True
     ).stdout.strip()
+
     return {
         "machine": f"{os.cpu_count()} cores ({platform.machine()}), everything on them",
+        "Python": sys.version,
         "rounds": f"{rounds}, interleaved, {comparison.seconds:g} s a load",
         "value": "256 bytes on 1,000 keys; CometBFT's transactions are as long",
         "durability": "every system waits for the disk before it answers",
@@ -150,7 +153,6 @@ async def compare(options: argparse.Namespace, place: Path) -> None:
     rounds = 0
     try:
         await comparison.start()
-        await comparison.once()
         took_s = 0.0
         while rounds < options.rounds and time.monotonic() + took_s < end_s:
             began_s = time.monotonic()
