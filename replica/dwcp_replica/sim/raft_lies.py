@@ -275,7 +275,11 @@ class Usurper(Liar):
         if self._top is None or term is None:
             return
         below = self._top.header
-        batch = decode_batch(msgspec.msgpack.encode((decode_batch(self._top.body).stamp_ms, ())))
+        try:
+            stamp_ms = decode_batch(self._top.body).stamp_ms
+        except msgspec.DecodeError:
+            return  # another liar sent this entry
+        batch = decode_batch(msgspec.msgpack.encode((stamp_ms, ())))
         like = msgspec.structs.replace(below, term=term)
         first = self.entry(like, batch, below.index + 1, below.hash())
         votes = tuple(VoteSig(m, self.noise(64)) for m in range(self.n))

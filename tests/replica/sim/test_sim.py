@@ -68,7 +68,7 @@ def test_fixed_seeds(first: int) -> None:
         pytest.param(4147393888, marks=pytest.mark.slow),
     ],
 )
-def test_lives_that_once_failed(seed: int) -> None:
+def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """9, 5197: the state at the stable checkpoint was shown no more, while others waited for it.
     3439004223: a member whose log and state were damaged caught up, and asked for no state.
     2592473921: new members fetched a state of the ended epoch that nobody kept any more.
@@ -89,6 +89,8 @@ def test_lives_that_once_failed(seed: int) -> None:
     1676516909: it missed that a SEAL, which was durable, held the proof that was passed on.
     31478549: it objected to a read whose read index was confirmed just before the epoch ended.
     560344719: a crash cut off the log's new beginning, whose epoch record undid what was signed."""
+    # these faults were added later, and would change the runs
+    monkeypatch.setattr("dwcp_replica.sim.scenario._interrupted", lambda *_: ())
     assert simulate(seed).operations == 20
 
 
