@@ -57,13 +57,14 @@ def replay(
     is the state that was found. Without it, all entries of the log are executed again.
     """
     entered = 1
+    applied = core.record.start_index if own is None else own.applied
     finals: list[Certificate] = []
     for record in records:
         match record:
             case EntryRecord(entry):
                 replay_entry(core, entry)
             case BaseRecord():
-                replay_base(core, record, finals)
+                replay_base(core, record, finals, applied)
             case CertificateRecord(certificate):
                 replay_certificate(core, certificate, finals)
             case BranchRecord(entries):
@@ -107,11 +108,18 @@ def replay_entry(core: Core, entry: Entry) -> None:
         core.log.append(Slot.of(entry))
 
 
-def replay_base(core: Core, record: BaseRecord, finals: list[Certificate]) -> None:
-    """Restore the base of the log. Later entries stay if they are on the same chain."""
+def replay_base(
+    core: Core, record: BaseRecord, finals: list[Certificate], applied: int | None
+) -> None:
+    """Restore the base of the log. Later entries stay if they are on the same chain.
+
+    So do the entries that the state at `applied` still needs. After a power failure, the snapshot
+    that belongs to this base may be missing.
+    """
     point = Point(record.index, record.hash, record.term)
     if core.log.hash_at(point.index) == point.hash:
-        core.log.cut(point.index)
+        if applied is None or not core.log.base.index <= applied < point.index:
+            core.log.cut(point.index)
     else:
         core.log.restart(point, record.stamp_ms, record.body or None)
         core.cc_branch = ()

@@ -65,6 +65,7 @@ def test_fixed_seeds(first: int) -> None:
         *(9, 5197, 3439004223, 2592473921, 621630155, 3104582126, 43895082, 2374473205),
         *(1477546461, 1477543784, 1477549554, 2747068505, 3574219095, 3065677483),
         *(3065678266, 2603135963, 2603136521, 1676516909, 560344719, 31478549),
+        2920107391,
         pytest.param(4147393888, marks=pytest.mark.slow),
     ],
 )
@@ -88,6 +89,7 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     2603136521: the checker took a view of the epoch before for one of the present epoch.
     1676516909: it missed that a SEAL, which was durable, held the proof that was passed on.
     31478549: it objected to a read whose read index was confirmed just before the epoch ended.
+    2920107391: a restart cut the log above the only snapshot that a power failure had left.
     560344719: a crash cut off the log's new beginning, whose epoch record undid what was signed."""
     # these faults were added later, and would change the runs
     monkeypatch.setattr("dwcp_replica.sim.scenario._interrupted", lambda *_: ())
