@@ -16,6 +16,7 @@ import argparse
 import asyncio
 import heapq
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -85,6 +86,9 @@ def locally(mode: str, updates: int) -> Rolled:
             seconds = time.monotonic() - began
             happened = list(moments((data / "logs").glob("*.log")))
             crashes = _crashes(data)
+            if crashes:
+                kept = Path(tempfile.mkdtemp(prefix="dwcp-rolling-")) / "logs"
+                print(f"The members' logs are in {shutil.copytree(data / 'logs', kept)}")
         finally:
             dwcp(data, "down")
     return Rolled(updates, seconds, written, crashes, happened)
