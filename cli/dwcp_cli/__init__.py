@@ -14,6 +14,7 @@ def main() -> None:
         sys.exit("dwcp does not run under `python -O`: its invariants are asserts")
     # commands say what matters themselves; without a handler it would appear twice
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
+    gc.set_threshold(20_000)  # else a tenth of the start is spent on looking for garbage
     from dwcp_cli.group import dwcp
 
     plugin = Path(sys.argv[0]).name.startswith("kubectl-")

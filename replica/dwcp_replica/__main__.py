@@ -15,8 +15,12 @@ from typing import Any, Final, get_args
 import click
 import uvloop
 
-from dwcp.certificates import TlsFiles
 from dwcp.garbage_collection import collect_rarely
+
+if __name__ == "__main__":
+    collect_rarely()  # else a tenth of the start is spent on looking for garbage among modules
+
+from dwcp.certificates import TlsFiles
 from dwcp_replica.node.config import (
     EXIT_FAULT,
     EXIT_REFUSED,

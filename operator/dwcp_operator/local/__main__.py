@@ -7,6 +7,11 @@ import asyncio
 import sys
 from pathlib import Path
 
+from dwcp.garbage_collection import collect_rarely
+
+if __name__ == "__main__":
+    collect_rarely()  # else a tenth of the start is spent on looking for garbage among modules
+
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, Lock
@@ -37,6 +42,7 @@ def main() -> int:
     parser.add_argument("--gateway-port", type=int)
     parser.add_argument("--allow-test-strategies", action="store_true")
     options = parser.parse_args()
+    collect_rarely(5_000)
     lock = Lock.inherit(options.lock_fd)
     try:
         layout = Layout(options.data)

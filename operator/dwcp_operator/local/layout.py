@@ -21,7 +21,6 @@ from dwcp_operator.local.errors import (
     RefusedChangeError,
 )
 from dwcp_operator.local.files import replace_file, write_once
-from dwcp_operator.local.restore import origin_of
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
@@ -255,6 +254,8 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     names = wanted.member_names
     source = wanted.spec.restore
     if source is not None:
+        from dwcp_operator.local.restore import origin_of  # loads half of the replica
+
         path, origin = origin_of(source)
         replace_file(layout.backup, str(path).encode())
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
