@@ -17,6 +17,8 @@ from dwcp.client import Client
 from dwcp.errors import DWCPError
 
 PUT_MS_MAX = 20_000
+REST_S = 0.05
+"""A rest that leaves most of the processor to the change under test, and to other tests."""
 
 
 class Steady:

@@ -76,13 +76,12 @@ def test_the_manifest_says_what_clients_may_do(cluster: Local, tmp_path: Path) -
     assert asyncio.run(attempt(cluster, "web/a")) == "written"
     assert "permission denied" in asyncio.run(attempt(cluster, "other"))
 
-    cluster.ok("down")
-    cluster.ok("up", "-f", manifest(tmp_path / "m.yaml", READS), "--detach")
+    cluster.here("up", "-f", manifest(tmp_path / "m.yaml", READS))
     cluster.wait("revoked", lambda: rights(cluster).get("web", ("", 0))[0] == "read web/*")
     assert "permission denied" in asyncio.run(attempt(cluster, "web/a"))
 
     asyncio.run(give_everything(cluster))
     assert asyncio.run(attempt(cluster, "other")) == "written"
-    cluster.ok("down")
+    cluster.here("down")
     cluster.ok("up", "--detach")
     cluster.wait("taken back", lambda: "denied" in asyncio.run(attempt(cluster, "other")))

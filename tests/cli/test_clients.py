@@ -44,7 +44,7 @@ def put(files: Path, key: str) -> str:
 
 
 def test_clients_come_change_their_keys_and_go(cluster: Local, tmp_path: Path) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
+    cluster.start()
     assert "epoch 1: default, web\n" in ok(cluster, "add", "web", "--write", "web/")
     first, second = tmp_path / "first", tmp_path / "second"
     ok(cluster, "export", "web", str(first))
@@ -74,9 +74,9 @@ def test_clients_come_change_their_keys_and_go(cluster: Local, tmp_path: Path) -
 
 
 def test_requests_may_wait_longer_in_a_cluster_that_exists(cluster: Local, tmp_path: Path) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("put", "k", "v")
-    cluster.ok("down")
+    cluster.start()
+    cluster.here("put", "k", "v")
+    cluster.here("down")
     patient = tmp_path / "patient.yaml"
     patient.write_text(MANIFEST.read_text() + "  requestTimeout: 5s\n")
     cluster.ok("up", "-f", str(patient), "--detach")
@@ -86,4 +86,4 @@ def test_requests_may_wait_longer_in_a_cluster_that_exists(cluster: Local, tmp_p
     )
     (one,) = read_records(epochs.read_bytes())
     assert one.record.parameters.request_timeout_ms == 5000
-    assert "v" in cluster.ok("get", "k")
+    assert "v" in cluster.here("get", "k")

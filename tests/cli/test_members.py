@@ -15,6 +15,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
+from cli.steady import REST_S
 from cli.test_up import MANIFEST, Local
 from dwcp import Client
 from dwcp_cli import members
@@ -27,15 +28,18 @@ WRITERS = 8
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Local]:
     local = Local(tmp_path / "d")
-    local.ok("up", "-f", str(MANIFEST), "--detach")
-    yield local
-    local.ok("down")
+    try:
+        local.start()
+        yield local
+    finally:
+        local.here("down")
 
 
 class Load:
     """Writers that count up under keys of their own; what was acknowledged must stay."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, prefix: str) -> None:
+        self.prefix = prefix
         self.root = root
         self.counts = [0] * WRITERS
         self.stop = threading.Event()
@@ -46,22 +50,23 @@ class Load:
 
     async def _write(self, client: Client, n: int) -> None:
         while not self.stop.is_set():
-            await client.put(f"k{n}", str(self.counts[n] + 1))
+            await client.put(f"{self.prefix}{n}", str(self.counts[n] + 1))
             self.counts[n] += 1
+            await asyncio.sleep(REST_S)
 
     async def check(self) -> None:
         """A new client finds what was acknowledged last, written once and no more."""
         async with Client.from_directory(self.root) as client:
             for n, count in enumerate(self.counts):
-                found = await client.get(f"k{n}")
+                found = await client.get(f"{self.prefix}{n}")
                 assert found is not None
                 assert (found.value, found.version) == (str(count).encode(), count)
 
 
 @contextmanager
-def loaded(cluster: Local) -> Iterator[Load]:
+def loaded(cluster: Local, prefix: str = "k") -> Iterator[Load]:
     """Load while the block runs; then everything is checked."""
-    load = Load(cluster.root)
+    load = Load(cluster.root, prefix)
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(asyncio.run, load.run())
         try:
@@ -79,7 +84,7 @@ def names(cluster: Local) -> list[str]:
     return [member["name"] for member in cluster.status()["members"]]
 
 
-def test_members_are_replaced_under_load_and_none_is_lost(cluster: Local) -> None:
+def test_a_member_is_replaced_and_another_changes_its_key_under_load(cluster: Local) -> None:
     first = names(cluster)
     with loaded(cluster):
         cluster.ok("admin replace", first[1])
@@ -87,23 +92,21 @@ def test_members_are_replaced_under_load_and_none_is_lost(cluster: Local) -> Non
         assert cluster.status()["epoch"] == 1
     assert "quickstart-4" in cluster.ok("links")
     assert not (cluster.root / "members" / first[1] / "identity.key").exists()
-    cluster.wait("the old one to end", lambda: cluster.status()["learners"] == [])
+    cluster.wait("the old one to end", lambda: cluster.seen()["learners"] == [])
 
-
-def test_a_member_changes_its_key_under_load(cluster: Local) -> None:
-    first = names(cluster)
-    key = cluster.root / "members" / first[1] / "identity.key"
+    second = names(cluster)
+    key = cluster.root / "members" / first[2] / "identity.key"
     before = key.read_bytes()
-    with loaded(cluster):
-        cluster.ok("admin rotate-key", first[1])
-        assert names(cluster) == first
-        assert cluster.status()["epoch"] == 1
+    with loaded(cluster, "rotation"):
+        cluster.here("admin rotate-key", first[2])
+        assert names(cluster) == second
+        assert cluster.status()["epoch"] == 2
     cluster.wait(
         "the old key to be erased",
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],
     )
     done = cluster.dwcp("admin rotate-key", "quickstart-9")
-    assert (done.returncode, "is no member of epoch 1" in done.stderr) == (1, True)
+    assert (done.returncode, "is no member of epoch 2" in done.stderr) == (1, True)
 
 
 def test_a_member_that_lost_its_volume_comes_back_as_another(cluster: Local) -> None:
@@ -112,7 +115,7 @@ def test_a_member_that_lost_its_volume_comes_back_as_another(cluster: Local) -> 
     pid = cluster.pids()[first[0]]
     shutil.rmtree(cluster.root / "members" / first[0])
     psutil.Process(pid).kill()
-    cluster.wait("another member", lambda: names(cluster) == ["quickstart-4", *first[1:]], 60)
+    cluster.wait("another member", lambda: [*cluster.pids()] == ["quickstart-4", *first[1:]], 60)
     cluster.wait("all ready", lambda: cluster.condition("Degraded")["status"] == "False")
     assert "v" in cluster.ok("get", "k").split()
 
@@ -122,10 +125,10 @@ def test_four_become_seven_and_four_again_under_load(cluster: Local, tmp_path: P
     first, seven = names(cluster), tmp_path / "seven.yaml"
     seven.write_text(MANIFEST.read_text().replace("replicas: 4", "replicas: 7"))
     with loaded(cluster):
-        said = cluster.ok("up", "-f", str(seven))
+        said = cluster.here("up", "-f", str(seven))
         assert "quickstart-6 to copy the state" in said, "progress is shown"
         assert names(cluster) == [*first, "quickstart-4", "quickstart-5", "quickstart-6"]
-        cluster.ok("up", "-f", str(MANIFEST))
+        cluster.here("up", "-f", str(MANIFEST))
         assert names(cluster) == first
     for command, argument, sentence in (
         (members.scale, "--replicas=5", "spec.replicas=5 is not 3f+1: use 4 or 7"),

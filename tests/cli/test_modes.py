@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.steady import Steady
+from cli.steady import REST_S, Steady
 from cli.test_up import QUICKSTART, Local, cluster  # noqa: F401 - a fixture
 from dwcp.client import Client
 
@@ -29,22 +29,22 @@ def manifest(directory: Path, mode: str) -> str:
 def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:  # noqa: F811
     began = time.monotonic()
     cluster.ok("up", "-f", str(QUICKSTART), "--detach")
-    cluster.wait("Raft", lambda: cluster.status()["mode"] == "Datacenter", SLOWER * CHOSEN_S_MAX)
+    cluster.wait("Raft", lambda: cluster.seen()["mode"] == "Datacenter", SLOWER * CHOSEN_S_MAX)
     assert time.monotonic() - began < SLOWER * CHOSEN_S_MAX
     assert "below 4 ms" in cluster.status()["modeReason"]
     assert cluster.condition("ModeSettled")["status"] == "True"
 
 
-def test_the_mode_follows_the_manifest_under_load(cluster: Local, tmp_path: Path) -> None:  # noqa: F811
+def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -> None:  # noqa: F811
     cluster.ok("up", "-f", manifest(tmp_path, "Internet"), "--detach")
 
     async def under_load() -> None:
         async with Client.from_directory(Path(cluster.root)) as client:
-            load = Steady(client, 8, "test")
+            load = Steady(client, 8, "test", REST_S)
             load.begin()
             for mode in ("Datacenter", "Internet", "Datacenter"):
                 began = time.monotonic()
-                said = await asyncio.to_thread(cluster.ok, "up", "-f", manifest(tmp_path, mode))
+                said = await asyncio.to_thread(cluster.here, "up", "-f", manifest(tmp_path, mode))
                 assert time.monotonic() - began < SLOWER * CHANGED_S_MAX
                 assert f"{mode}: set by spec.mode" in said
                 assert (await asyncio.to_thread(cluster.status))["mode"] == mode
@@ -54,16 +54,14 @@ def test_the_mode_follows_the_manifest_under_load(cluster: Local, tmp_path: Path
 
     asyncio.run(under_load())
 
-
-def test_other_settings_follow_the_manifest_too(cluster: Local, tmp_path: Path) -> None:  # noqa: F811
-    cluster.ok("up", "-f", manifest(tmp_path, "Internet"), "--detach")
+    epoch = cluster.status()["epoch"]
     changed = tmp_path / "changed.yaml"
     changed.write_text(
-        f"{QUICKSTART.read_text()}  mode: Internet\n  checkpointInterval: 50\n"
+        f"{QUICKSTART.read_text()}  mode: Datacenter\n  checkpointInterval: 50\n"
         "  modes: {measureSeconds: 5}\n"
     )
-    cluster.ok("up", "-f", str(changed))
-    assert cluster.status()["epoch"] == 1
+    cluster.here("up", "-f", str(changed))
+    assert cluster.status()["epoch"] == epoch + 1
     refused = cluster.dwcp("up", "-f", manifest(tmp_path, "Wrong"))
     assert refused.returncode == 2
-    assert cluster.status()["epoch"] == 1
+    assert cluster.status()["epoch"] == epoch + 1

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from cli.steady import Steady
+from cli.steady import REST_S, Steady
 from cli.test_up import MANIFEST, Local, cluster  # noqa: F401 - a fixture
 from dwcp.client import Client
 from replica.waiting import until
@@ -76,7 +76,7 @@ def test_a_hung_member_stops_no_writes_when_an_epoch_ends(
 async def one_hung(cluster: Local) -> None:  # noqa: F811
     async with Client.from_directory(Path(cluster.root)) as client:
         await client.put("another", "primary")
-        load = Steady(client, 4, "hung")
+        load = Steady(client, 4, "hung", REST_S)
         load.begin()
         for mode in ("Datacenter", "Internet"):
             began_s, epoch = time.monotonic(), client.record.epoch

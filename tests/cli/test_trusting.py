@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.steady import Steady
+from cli.steady import REST_S, Steady
 from cli.test_up import QUICKSTART, Local, cluster
 from dwcp.client import Client
 
@@ -30,7 +30,7 @@ def test_nothing_is_lost_when_the_leader_is_killed_or_the_epoch_ends(cluster: Lo
 
 async def under_load(cluster: Local) -> None:
     async with Client.from_directory(Path(cluster.root)) as client:
-        load = Steady(client, 8, "trusting")
+        load = Steady(client, 8, "trusting", REST_S)
         load.begin()
         status = await asyncio.to_thread(cluster.status)
         pid = next(m["pid"] for m in status["members"] if m["name"] == status["primary"])

@@ -19,8 +19,10 @@ import msgspec
 import psutil
 import pytest
 import yaml
+from click.testing import CliRunner
 
 from dwcp.wire.records import SignedGenesis
+from dwcp_cli.group import dwcp
 from dwcp_operator.local.ports import is_free
 from replica.ports import free_port
 
@@ -52,18 +54,36 @@ class Local:
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
+    def here(self, command: str, *arguments: str) -> str:
+        """Like `ok`, in this process: starting another one takes longer than most commands."""
+        words = [*command.split(), "--data", str(self.root), *arguments]
+        done = CliRunner().invoke(dwcp, words, catch_exceptions=False)
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
     def status(self) -> dict[str, Any]:
         tree: dict[str, Any] = json.loads(self.ok("status", "-o", "json"))
         return tree
+
+    def seen(self) -> dict[str, Any]:
+        """The status without a new process, for tests that ask again and again."""
+        tree: dict[str, Any] = json.loads(self.here("status", "-o", "json"))
+        return tree
+
+    def start(self) -> None:
+        """Start four members, and wait for all of them: `dwcp up` waits only for a quorum."""
+        self.ok("up", "-f", str(MANIFEST), "--detach")
+        self.wait("all ready", lambda: all(m["ready"] for m in self.seen()["members"]))
+        self.wait("nothing to do", lambda: self.condition("Progressing")["status"] == "False")
 
     def log(self) -> str:
         return (self.root / "supervisor.log").read_text()
 
     def pids(self) -> dict[str, int | None]:
-        return {m["name"]: m["pid"] for m in self.status()["members"]}
+        return {m["name"]: m["pid"] for m in self.seen()["members"]}
 
     def condition(self, kind: str) -> dict[str, str]:
-        conditions: list[dict[str, str]] = self.status()["conditions"]
+        conditions: list[dict[str, str]] = self.seen()["conditions"]
         return next(c for c in conditions if c["type"] == kind)
 
     def wait(self, what: str, holds: Callable[[], bool], timeout_s: float = 30.0) -> None:
@@ -80,7 +100,7 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
     local = Local(tmp_path / "d")
     yield local
     if (local.root / "cluster.json").exists():
-        local.ok("down")
+        local.here("down")
 
 
 def alive(pid: int) -> bool:
@@ -90,10 +110,18 @@ def alive(pid: int) -> bool:
         return False
 
 
+def assert_change_is_refused(cluster: Local) -> None:
+    other = cluster.root.parent / "other.yaml"
+    other.write_text(MANIFEST.read_text() + "  fastReads: true\n")
+    refused = cluster.dwcp("up", "-f", str(other), "--detach")
+    assert refused.returncode == 1
+    assert "spec.fastReads cannot be changed" in refused.stderr
+
+
 def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     out = cluster.ok("up", "-f", str(MANIFEST), "--detach")
     assert "Available" in out
-    tree = cluster.status()
+    tree = json.loads(cluster.ok("status", "-o", "json"))
     assert {"cluster", "mode", "epoch", "view", "primary", "conditions", "members"} <= tree.keys()
     assert (tree["cluster"], tree["mode"], tree["epoch"]) == ("quickstart", "Internet", 0)
     assert tree["primary"] in {m["name"] for m in tree["members"]}
@@ -105,10 +133,11 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     again = cluster.dwcp("up", "--detach")
     assert again.returncode == 1
     assert "already running" in again.stderr
+    assert_change_is_refused(cluster)
 
-    cluster.ok("put", "colour", "blue")
+    cluster.here("put", "colour", "blue")
     for command in ("get colour", "admin client list"):
-        as_yaml, as_json = (cluster.ok(command, "-o", output) for output in ("yaml", "json"))
+        as_yaml, as_json = (cluster.here(command, "-o", output) for output in ("yaml", "json"))
         assert as_yaml.startswith("---\n")
         assert yaml.safe_load(as_yaml) == json.loads(as_json)
     pids = [pid for pid in cluster.pids().values() if pid is not None]
@@ -118,22 +147,20 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     assert len(pids) == 4
     assert all(f"(pid {pid}) stopped" in stopped for pid in pids)
     assert not any(alive(pid) for pid in pids)
-    assert "nothing runs" in cluster.ok("down")
-    assert {m["role"] for m in cluster.status()["members"]} == {"stopped"}
+    assert_change_is_refused(cluster)
+    assert "nothing runs" in cluster.here("down")
+    assert {m["role"] for m in cluster.seen()["members"]} == {"stopped"}
+    refused = cluster.dwcp("restart")
+    assert refused.returncode == 1
+    assert "dwcp up" in refused.stderr
 
     genesis = (cluster.root / "genesis.msgpack").read_bytes()
     cluster.ok("up", "--detach")
     assert (cluster.root / "genesis.msgpack").read_bytes() == genesis
-    assert "blue" in cluster.ok("get", "colour")
+    assert "blue" in cluster.here("get", "colour")
 
 
-def test_up_needs_no_manifest(cluster: Local, tmp_path: Path) -> None:
-    cluster.root = tmp_path / ".dwcp"
-    subprocess.run([*cluster.command, "up", "--detach"], cwd=tmp_path, check=True, timeout=90)
-    assert sorted(cluster.pids()) == [f"quickstart-{i}" for i in range(4)]
-
-
-def test_a_gateway_for_etcds_clients_runs_beside_the_cluster(cluster: Local) -> None:
+def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_path: Path) -> None:
     port = free_port()
 
     def answers() -> bool:
@@ -143,19 +170,22 @@ def test_a_gateway_for_etcds_clients_runs_beside_the_cluster(cluster: Local) -> 
         except OSError:
             return False
 
-    out = cluster.ok("up", "-f", str(QUICKSTART), "--detach", "--gateway", str(port))
+    cluster.root = tmp_path / ".dwcp"
+    up = [*cluster.command, "up", "--detach", "--gateway", str(port)]
+    out = subprocess.check_output(up, cwd=tmp_path, text=True, timeout=90)
+    assert sorted(cluster.pids()) == [f"quickstart-{i}" for i in range(4)]
     assert f"http://127.0.0.1:{port}" in out
     assert answers()
     gateway = json.loads((cluster.root / "gateway.json").read_text())
     os.kill(gateway["pid"], signal.SIGKILL)
     cluster.wait("the gateway is started again", answers)
-    cluster.ok("down")
+    cluster.here("down")
     assert is_free(port)
 
 
 def test_a_restart_takes_the_members_one_at_a_time_and_the_primary_last(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("put", "colour", "blue")
+    cluster.start()
+    cluster.here("put", "colour", "blue")
     before, status = cluster.pids(), cluster.status()
     out = cluster.ok("restart")
     assert "All 4 members were restarted" in out
@@ -169,35 +199,24 @@ def test_a_restart_takes_the_members_one_at_a_time_and_the_primary_last(cluster:
     steps = [line for line in told if "is restarted" in line or "started (pid" in line]
     rolled = steps[-8:]
     assert ["is restarted" in line for line in rolled] == [True, False] * 4, "one at a time"
-    assert "blue" in cluster.ok("get", "colour")
+    assert "blue" in cluster.here("get", "colour")
     assert cluster.status()["view"] == status["view"] + 1, "the lead moves once"
 
 
-def test_a_restart_without_a_supervisor_says_what_to_do(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("down")
-    refused = cluster.dwcp("restart")
-    assert refused.returncode == 1
-    assert "dwcp up" in refused.stderr
-
-
-def test_a_killed_member_is_started_again(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
+def test_a_killed_member_restarts_and_members_outlive_a_killed_supervisor(cluster: Local) -> None:
+    cluster.start()
     victim, pid = next(iter(cluster.pids().items()))
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
-    cluster.ok("put", "still", "writing")
+    cluster.here("put", "still", "writing")
 
     def back() -> bool:
-        member = next(m for m in cluster.status()["members"] if m["name"] == victim)
+        member = next(m for m in cluster.seen()["members"] if m["name"] == victim)
         return bool(member["ready"]) and member["pid"] not in (None, pid)
 
     cluster.wait(f"{victim} ready again", back)
     assert f"{victim} stopped (signal 9)" in cluster.log()
 
-
-def test_a_new_supervisor_takes_over_the_members_of_a_killed_one(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
     before = cluster.pids()
     supervisor = json.loads((cluster.root / "supervisor.json").read_text())["pid"]
     os.kill(supervisor, signal.SIGKILL)
@@ -207,23 +226,19 @@ def test_a_new_supervisor_takes_over_the_members_of_a_killed_one(cluster: Local)
     cluster.ok("up", "--detach")
     assert cluster.pids() == before, "members run on, none is started twice"
 
-
-def test_members_without_a_supervisor_are_stopped_too(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    pids = [pid for pid in cluster.pids().values() if pid is not None]
     os.kill(json.loads((cluster.root / "supervisor.json").read_text())["pid"], signal.SIGKILL)
-    assert "stopped" in cluster.ok("down")
-    assert not any(alive(pid) for pid in pids)
+    assert "stopped" in cluster.here("down")
+    assert not any(alive(pid) for pid in before.values()), "`down` needs no supervisor"
 
 
 def test_a_member_whose_volume_is_lost_is_replaced_and_never_made_anew(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("put", "colour", "blue")
-    cluster.ok("down")
+    cluster.start()
+    cluster.here("put", "colour", "blue")
+    cluster.here("down")
     volume = cluster.root / "members" / "quickstart-2"
     volume.rename(cluster.root / "lost")
     cluster.ok("up", "--detach")
-    assert "blue" in cluster.ok("get", "colour"), "three of four go on"
+    assert "blue" in cluster.here("get", "colour"), "three of four go on"
     cluster.wait("another member", lambda: "quickstart-4" in cluster.pids(), 60)
     assert "quickstart-2" not in cluster.pids()
     assert not volume.exists()
@@ -232,22 +247,22 @@ def test_a_member_whose_volume_is_lost_is_replaced_and_never_made_anew(cluster: 
 
 
 def test_a_lost_genesis_is_taken_over_from_the_members(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("put", "colour", "blue")
+    cluster.start()
+    cluster.here("put", "colour", "blue")
     before = (cluster.root / "genesis.msgpack").read_bytes()
-    cluster.ok("down")
+    cluster.here("down")
     (cluster.root / "genesis.msgpack").unlink()
     (cluster.root / "genesis-record.msgpack").unlink()
     cluster.ok("up", "--detach")
     assert (cluster.root / "genesis.msgpack").read_bytes() == before
-    assert "blue" in cluster.ok("get", "colour")
+    assert "blue" in cluster.here("get", "colour")
     assert "genesis taken over from" in cluster.log()
 
 
 def test_a_genesis_that_lacks_signatures_is_never_made_twice(cluster: Local) -> None:
     """One member has signed; the operator has lost its record: the member's copy counts."""
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("down")
+    cluster.start()
+    cluster.here("down")
     complete = (cluster.root / "genesis.msgpack").read_bytes()
     for path in ("genesis.msgpack", "genesis-record.msgpack"):
         (cluster.root / path).unlink()
@@ -266,18 +281,6 @@ def test_a_genesis_that_lacks_signatures_is_never_made_twice(cluster: Local) -> 
         (cluster.root / "genesis.msgpack").read_bytes(), type=SignedGenesis
     )
     assert again.record == signed.record
-
-
-def test_a_change_that_is_not_allowed_is_refused(cluster: Local, tmp_path: Path) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    other = tmp_path / "other.yaml"
-    other.write_text(MANIFEST.read_text() + "  fastReads: true\n")
-    for _ in range(2):
-        refused = cluster.dwcp("up", "-f", str(other), "--detach")
-        assert refused.returncode == 1
-        assert "spec.fastReads cannot be changed" in refused.stderr
-        cluster.ok("down")  # and once more while nothing runs
-    assert set(cluster.pids().values()) == {None}
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -311,9 +314,9 @@ def test_the_foreground_stops_its_members_on_a_signal(
 
 @pytest.mark.e2e
 def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
+    cluster.start()
     available = (cluster.root / "status.json").read_bytes()
-    cluster.ok("down")
+    cluster.here("down")
     (cluster.root / "status.json").write_bytes(available)
     for i in (1, 2):
         shutil.rmtree(cluster.root / "members" / f"quickstart-{i}")
@@ -324,8 +327,8 @@ def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: L
 
 
 def test_a_cluster_that_can_not_start_fails_with_its_log(cluster: Local) -> None:
-    cluster.ok("up", "-f", str(MANIFEST), "--detach")
-    cluster.ok("down")
+    cluster.start()
+    cluster.here("down")
     for i in (1, 2):
         (cluster.root / "members" / f"quickstart-{i}" / "identity.key").unlink()
     failed = cluster.dwcp("up", "--detach", "--timeout", "15s")

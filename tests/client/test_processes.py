@@ -110,6 +110,21 @@ def test_the_command_line(tmp_path: Path) -> None:
         code, _, problem = await dwcp(directory, "put", "", "no key")
         assert (code, problem) == (1, "Error: etcdserver: key is not provided\n")
 
+        code, out, problems = await dwcp(directory, "lease grant", "60")
+        assert (code, problems) == (0, "")
+        name = out.decode().split()[1]
+        assert out.decode() == f"lease {name} granted with TTL(60s)\n"
+        code, out, _ = await dwcp(directory, "put", "a/k", "v", "--lease", name)
+        assert (code, out) == (0, b"OK\n")
+        code, out, _ = await dwcp(directory, "lease timetolive", name, "--keys")
+        assert b"attached keys([a/k])" in out
+        code, out, _ = await dwcp(directory, "lease revoke", name, "-o", "json")
+        assert code == 0
+        code, out, _ = await dwcp(
+            directory, "watch", "a/", "--prefix", "--rev", "1", "--count", "2"
+        )
+        assert (code, out) == (0, b"PUT\na/k\nv\nDELETE\na/k\n\n")
+
     cluster(tmp_path, scenario)
 
 
@@ -131,6 +146,13 @@ def test_a_killed_primary_loses_and_repeats_nothing(tmp_path: Path) -> None:
                 d.revision for d in done
             )
             assert not client.liars
+
+            await client.execute(*[PutRequest(b"n", b"%d" % i) for i in range(100)])
+            kv = await client.get("n")
+            assert kv is not None
+            assert (kv.value, kv.version) == (b"99", 100), (
+                "operations sent together keep their order"
+            )
 
     cluster(tmp_path, scenario)
 
@@ -174,17 +196,6 @@ def test_without_a_quorum_the_error_says_what_is_known(tmp_path: Path) -> None:
     cluster(tmp_path, scenario)
 
 
-def test_operations_sent_together_keep_their_order(tmp_path: Path) -> None:
-    async def scenario(_: Processes, directory: Path) -> None:
-        async with Client.from_directory(directory) as client:
-            await client.execute(*[PutRequest(b"n", b"%d" % i) for i in range(100)])
-            kv = await client.get("n")
-            assert kv is not None
-            assert (kv.value, kv.version) == (b"99", 100)
-
-    cluster(tmp_path, scenario)
-
-
 def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: Path) -> None:
     """Nobody asks for anything while the lease ends; one member is gone for good by then."""
 
@@ -203,25 +214,5 @@ def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: Path) 
                 news = [await anext(watch) for _ in range(5)]
             assert [int(n.events[0].kv.value) for n in news] == list(range(5))
             assert [n.revision - news[0].revision for n in news] == list(range(5))
-
-    cluster(tmp_path, scenario)
-
-
-def test_the_command_line_keeps_leases_and_watches(tmp_path: Path) -> None:
-    async def scenario(processes: Processes, directory: Path) -> None:
-        code, out, problems = await dwcp(directory, "lease grant", "60")
-        assert (code, problems) == (0, "")
-        name = out.decode().split()[1]
-        assert out.decode() == f"lease {name} granted with TTL(60s)\n"
-        code, out, _ = await dwcp(directory, "put", "a/k", "v", "--lease", name)
-        assert (code, out) == (0, b"OK\n")
-        code, out, _ = await dwcp(directory, "lease timetolive", name, "--keys")
-        assert b"attached keys([a/k])" in out
-        code, out, _ = await dwcp(directory, "lease revoke", name, "-o", "json")
-        assert code == 0
-        code, out, _ = await dwcp(
-            directory, "watch", "a/", "--prefix", "--rev", "1", "--count", "2"
-        )
-        assert (code, out) == (0, b"PUT\na/k\nv\nDELETE\na/k\n\n")
 
     cluster(tmp_path, scenario)

@@ -51,6 +51,15 @@ class Load:
             self.peak_bytes = max(self.peak_bytes, self.memory())
         return (self.written - before) / (time.monotonic() - began_s)
 
+    async def beside_a_busy_loop(self) -> float:
+        """Writes per second while another process takes as much processor time as it can."""
+        busy = await asyncio.create_subprocess_exec(sys.executable, "-c", "while 1: pass")
+        await self.measure(1)
+        usual = await self.measure(FLOOD_S)
+        busy.kill()
+        await busy.wait()
+        return usual
+
     def memory(self) -> int:
         """Resident bytes of the largest honest member."""
         return max(process.memory_info().rss for process in self._honest)
@@ -83,14 +92,10 @@ async def test_a_flood_costs_little(tmp_path: Path, strategy: str, protocol: Pro
             async with Client.from_directory(directory) as client:
                 load = Load(client, honest)
                 writers = [asyncio.create_task(load.write(n)) for n in range(WRITERS)]
-                await load.measure(1)
+                warm = await load.measure(1)
                 place = cluster.places[LIAR]
                 cluster.kill(place)
-                busy = await asyncio.create_subprocess_exec(sys.executable, "-c", "while 1: pass")
-                await load.measure(1)
-                usual = await load.measure(FLOOD_S)
-                busy.kill()
-                await busy.wait()
+                usual = await load.beside_a_busy_loop() if IS_MEASURED else warm
                 before = load.memory()
                 options = ("--test-strategy", strategy)
                 cluster.start(place, *options, DWCP_ALLOW_TEST_STRATEGIES="1")

@@ -103,7 +103,9 @@ async def test_sigterm_hands_over_and_leaves_in_time(cluster: Processes) -> None
 
 
 @in_loop
-async def test_a_lone_replica_leaves_in_time_too(cluster: Processes) -> None:
+async def test_a_lone_replica_leaves_in_time_and_refuses_the_directory_of_another(
+    cluster: Processes,
+) -> None:
     async with Http() as http:
         await _bootstrap(http, cluster)
         for place in cluster.places[1:]:
@@ -112,6 +114,9 @@ async def test_a_lone_replica_leaves_in_time_too(cluster: Processes) -> None:
         cluster.signal(cluster.places[0], signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, cluster.places[0]) == 0
         assert time.monotonic() - began < 5
+        cluster.places[0].data = cluster.places[1].data
+        code, said = await asyncio.to_thread(cluster.run, cluster.places[0])
+        assert (code, json.loads(said)["reason"]) == (78, "foreign")
 
 
 @in_loop
@@ -184,18 +189,6 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
             assert code == 503
         cluster.signal(place, signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, place) == 0
-
-
-@in_loop
-async def test_another_members_directory_is_refused(cluster: Processes) -> None:
-    async with Http() as http:
-        await _bootstrap(http, cluster)
-        place, other = cluster.places[0], cluster.places[1]
-        cluster.kill(place)
-        cluster.kill(other)
-        place.data = other.data
-        code, said = await asyncio.to_thread(cluster.run, place)
-        assert (code, json.loads(said)["reason"]) == (78, "foreign")
 
 
 def _segment(place: Place) -> Path:
