@@ -146,12 +146,13 @@ def test_the_network_loses_messages() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("runs", [1, pytest.param(5, marks=pytest.mark.long)])
 def test_ten_thousand_missing_operations_arrive_in_five_seconds(
-    capsys: pytest.CaptureFixture[str],
+    runs: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """100 ms round trips, 1% loss, in five seeded runs; virtual time, without verification."""
+    """100 ms round trips, 1% loss, in seeded runs; virtual time, without verification."""
     times = []
-    for seed in range(5):
+    for seed in range(runs):
         took_ms, wan = heal(seed, missing=10_000, elsewhere=500)
         assert took_ms < LIMIT_MS, f"seed {seed}: {took_ms:.0f} ms"
         times.append(took_ms)

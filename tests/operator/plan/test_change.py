@@ -238,9 +238,12 @@ def test_every_prefix_of_every_change_reaches_the_goal(start: World) -> None:
 def goal(world: World) -> World:
     """Where uninterrupted rounds lead."""
     for _ in range(40):
+        before = world
         for step in plan(world.desired(), world.observed()):
             world = world.acted(step)
         world = world.noted()
+        if world == before:
+            break
     return world
 
 
