@@ -25,20 +25,20 @@ setup-dev: .venv/.installed-dev ## like setup, plus the test tools
 
 .venv/.installed: .venv/bin/python requirements.txt requirements-build.txt pyproject.toml
 	@echo "installing DWCP into .venv"
-	@$(PIP) install --require-hashes -r requirements.txt -r requirements-build.txt
-	@$(PIP) install --no-build-isolation --no-deps --editable .
+	@tools/install.sh -r requirements.txt -r requirements-build.txt
 	@touch $@
 
-.venv/.installed-dev: .venv/.installed requirements-dev.txt
-	@echo "installing the test tools into .venv"
-	@$(PIP) install --require-hashes -r requirements-dev.txt
-	@touch $@
+.venv/.installed-dev: .venv/bin/python requirements-dev.txt requirements-build.txt pyproject.toml
+	@echo "installing DWCP and the test tools into .venv"
+	@tools/install.sh -r requirements-dev.txt -r requirements-build.txt
+	@touch .venv/.installed $@
 
 lock: .venv/bin/python ## update the locked requirements
-	@$(PIP) install uv
+	@$(PIP) install --require-hashes -r requirements-install.txt
 	@$(LOCK) pyproject.toml -o requirements.txt
 	@$(LOCK) pyproject.toml --group dev -o requirements-dev.txt
 	@$(LOCK) --group build -o requirements-build.txt
+	@$(LOCK) --group install -o requirements-install.txt
 
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
 	@$(BIN)/dwcp demo --file examples/quickstart.yaml

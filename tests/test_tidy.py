@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -21,6 +22,7 @@ FUNCTION_LINES_MAX = 70
 MEDIAN_LINES_MAX = 12
 
 
+@cache
 def functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
     tree = ast.parse(path.read_text())
     return [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -122,7 +124,7 @@ def test_every_dependency_has_its_reason() -> None:
 
 
 def test_locked_requirements_carry_hashes_and_no_address() -> None:
-    for name in ("requirements.txt", "requirements-dev.txt", "requirements-build.txt"):
+    for name in (f"requirements{group}.txt" for group in ("", "-dev", "-build", "-install")):
         text = (ROOT / name).read_text()
         assert "://" not in text, name
         pins = re.findall(r"^[a-z0-9._-]+==", text, re.MULTILINE | re.IGNORECASE)

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Installs locked requirements and DWCP into .venv: tools/install.sh -r requirements.txt
+#
+# uv is several times faster than pip, but doesn't read pip's configuration. So pip does the work
+# if that configuration names an index or a proxy, or if uv fails. Both check the same hashes.
+set -euo pipefail
+pip=(.venv/bin/pip --quiet --disable-pip-version-check install)
+
+with_uv() {
+    local config cert
+    config=$(.venv/bin/pip config list) || return
+    ! grep -qE '^[^=]*(index|proxy)' <<<"$config" || return
+    cert=$(sed -nE "s/^[^=]*\.cert='(.*)'$/\1/p" <<<"$config" | head -n 1)
+    "${pip[@]}" --require-hashes --only-binary :all: -r requirements-install.txt || return
+    .venv/bin/uv --quiet pip install --python .venv/bin/python --system-certs \
+        ${cert:+--cert "$cert"} --require-hashes "$@"
+}
+
+with_uv "$@" || "${pip[@]}" --require-hashes --no-compile "$@"
+"${pip[@]}" --no-build-isolation --no-deps --editable .
+# Compile only the modules that a cluster imports. Python compiles the others at their first use.
+.venv/bin/python -c 'import dwcp.gateway.server, dwcp_operator.local.control, dwcp_replica.__main__'
