@@ -7,6 +7,11 @@ LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --genera
 # Each worker imports all tests, so more workers than cores take longer.
 WORKERS := logical
 PLAIN := not programs and not kube and not e2e and not long
+TESTS := $(PLAIN)
+PYTEST = $(BIN)/pytest -q -n $(WORKERS) --dist worksteal -m "$(TESTS)" $(REPORT)
+# The tests in these folders only compute: they never wait, and no result depends on the clock.
+COMPUTING := $(addprefix tests/,replica/sim replica/core replica/gossip client/crdt model operator/plan)
+BOTH := --no-print-directory -j 2 test-waiting test-computing
 export PYTHONUTF8 := 1
 # With this variable set, every process would compile our modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -54,11 +59,20 @@ lint: setup-dev ## ruff and mypy --strict
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
 
-check: lint ## format, types and the quick tests
-	@$(BIN)/pytest -q -n $(WORKERS) -m "$(PLAIN) and not slow and not processes"
+check: setup-dev ## format, types and the quick tests
+	@$(MAKE) $(BOTH) TESTS="$(PLAIN) and not slow and not processes"
 
-test: lint ## all tests that need only Python, including those with real processes
-	@$(BIN)/pytest -q -n $(WORKERS) --durations=15 -m "$(PLAIN)"
+test: setup-dev ## all tests that need only Python, including those with real processes
+	@$(MAKE) $(BOTH) REPORT=--durations=15
+
+.PHONY: test-waiting test-computing
+test-waiting: setup-dev
+	@$(PYTEST) $(addprefix --ignore=,$(COMPUTING))
+
+# At low priority, these use the processor while the others wait. They report when they are done.
+test-computing: setup-dev
+	@nice $(MAKE) --no-print-directory lint
+	@said=$$(nice $(PYTEST) --timeout 600 $(COMPUTING) 2>&1); code=$$?; printf '\n%s\n' "$$said"; exit $$code
 
 test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, which it installs (Debian, as root)
 	@$(BIN)/pytest -q --durations=15 -m "programs and not kube and not e2e and not long"

@@ -7,8 +7,9 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from dwcp.garbage_collection import collect_rarely
 from faults import FaultHandler, faults_in
 from peers.build import ensure
 from sandbox.shell import SandboxError
@@ -18,7 +19,8 @@ SHARED = Path(__file__).resolve().parent.parent.parent / "shared"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # clusters of tests would share one port
 
-settings.register_profile("dwcp", deadline=None)  # how long an example takes says nothing here
+# How long an example takes says nothing here.
+settings.register_profile("dwcp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("dwcp")
 
 
@@ -33,7 +35,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        gc.freeze()
+        collect_rarely()
         gc.enable()
 
 

@@ -290,6 +290,6 @@ MACHINES = [
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.kind)
-@pytest.mark.timeout(36_000 if EXAMPLES else 120)
+@pytest.mark.timeout(36_000 if EXAMPLES else 600)
 def test_machine(machine: type[Actors]) -> None:
     run_state_machine_as_test(machine, settings=SETTINGS)

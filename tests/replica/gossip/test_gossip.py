@@ -175,7 +175,7 @@ def test_a_small_partition_heals_in_time() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(600)
 def test_ten_thousand_missing_operations_arrive_within_five_seconds() -> None:
     """100 ms round trips, 1 % of packets lost, 100 Mbit/s: rounds, windows and all."""
     took, world = heal(9, 10_000, 500)

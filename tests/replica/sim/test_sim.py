@@ -96,10 +96,10 @@ def test_lives_that_once_failed(seed: int) -> None:
 def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     """A failure names its seed, and that is the bug report."""
     seconds = float(os.environ.get("DWCP_SIM_SECONDS", "10"))
-    began_s = time.monotonic()
+    began_s = time.process_time()
     failures: list[Failed] = []
     summary = campaign(
-        secrets.randbits(32), lambda _: time.monotonic() - began_s > seconds, failures.append
+        secrets.randbits(32), lambda _: time.process_time() - began_s > seconds, failures.append
     )
     print(f"{summary.runs} lives, {summary.recovered_ms_max} virtual ms at most to recover")
     assert not failures, [f"{failed.what}\nreplay: {failed.replay}" for failed in failures]
