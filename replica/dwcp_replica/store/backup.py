@@ -173,12 +173,16 @@ class Importer:
         certificate = self._head.checkpoint
         return (self._index, ZERO_HASH if certificate is None else certificate.state)
 
-    def _membership(self, epoch: int) -> Membership:
+    def _record(self, epoch: int) -> EpochRecord:
         assert self._chain is not None, "begun"
         record = self._chain.record(epoch)
         if record is None:
             raise BackupFaultError(f"the backup lacks the record of epoch {epoch}")
-        return Membership(record, scope_of(self._chain.genesis, record), self._verifier)
+        return record
+
+    def _membership(self, epoch: int) -> Membership:
+        record = self._record(epoch)
+        return Membership(record, scope_of(self._record(0), record), self._verifier)
 
     def _take_records(self, pairs: tuple[tuple[bytes, bytes], ...]) -> None:
         if self._head is None or self._store is not None:
@@ -247,6 +251,8 @@ class Importer:
             batch = decode_batch(entry.body)
         except msgspec.DecodeError:
             raise BackupFaultError(f"entry {header.index} cannot be decoded") from None
+        if header.epoch != store.record.epoch:
+            store.enter(self._record(header.epoch))  # each epoch has its own clients and members
         store.apply(header.index, batch)
         self._top, self._index = header.hash(), header.index
 
