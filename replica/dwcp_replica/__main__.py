@@ -140,6 +140,12 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     default=LOG_BYTES_MIN,
     help="Log size that triggers a snapshot and truncation.",
 )
+@click.option(
+    "--log-retention-bytes",
+    type=click.IntRange(min=0),
+    default=0,
+    help="How much truncated log to keep for incremental backups.",
+)
 @click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to restore.")
 @click.option("--features", default=",".join(sorted(USUAL)), help="Parts of mode detection.")
 @click.option("--test-strategy", hidden=True)
@@ -154,6 +160,7 @@ def _command(
     log_format: LogFormat,
     machine: str | None,
     log_bytes: int,
+    log_retention_bytes: int,
     restore: str | None,
     test_strategy: str | None,
     features: str,
@@ -177,6 +184,7 @@ def _command(
         cuts=_cuts(),
         machine=machine or os.environ.get("DWCP_MACHINE"),
         log_bytes=log_bytes,
+        log_retention_bytes=log_retention_bytes,
         restore=restore,
         features=_features(features),
     )

@@ -4,6 +4,12 @@ A backup is a sequence of parts. Each part is preceded by its length (4 bytes, b
 
     BackupHead, BackupRecords ..., BackupEntries ..., BackupEnd
 
+An incremental backup continues the backup before it, and takes the place of its BackupEnd:
+
+    BackupEpochs, BackupEntries ..., BackupEnd
+
+A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
+
 A backup can be verified without trusting whoever made or stored it. The reader only needs the hash
 of the cluster's genesis:
 
@@ -22,7 +28,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.chain import Certificate, Entry
+from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import SignedGenesis
@@ -61,6 +67,18 @@ class BackupEntries(Struct, frozen=True, array_like=True, tag="backup-entries"):
     entries: tuple[Entry, ...]
 
 
+class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
+    """The epoch records that the following entries need. Known records may be repeated."""
+
+    records: tuple[CertifiedRecord, ...]
+
+
+class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
+    """Headers of entries that are not restored. They link the last entry to a certificate."""
+
+    headers: tuple[Header, ...]
+
+
 class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
     """The last part: the proof that the last entry is final.
 
@@ -71,7 +89,7 @@ class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
     certificate: Certificate | None
 
 
-BackupPart = BackupHead | BackupRecords | BackupEntries | BackupEnd
+BackupPart = BackupHead | BackupRecords | BackupEpochs | BackupEntries | BackupLinks | BackupEnd
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)

@@ -2,13 +2,17 @@
 
 The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
 open snapshot makes the state's file grow.
+
+With `?after=INDEX` the answer is an incremental backup: only the log entries above that index.
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -16,11 +20,13 @@ from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import FORMAT, PERMIT_MS_MAX, BackupHead, Permit, framed
+from dwcp.wire.chain import Entry
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.epochs import CertifiedRecord
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.core.outline import Outline
-from dwcp_replica.store.backup import ViewLostError, shown
+from dwcp_replica.store.backup import ViewLostError, increment, shown
 from dwcp_replica.store.records import View
 
 PERMIT_HEADER: Final = "DWCP-Permit"
@@ -45,6 +51,9 @@ class BackupHandler:
             return self._problems.json(503, "not-running", "this replica is not running")
         if (problem := self._refused(request.headers.get(PERMIT_HEADER, ""))) is not None:
             return self._problems.json(403, "permit", problem)
+        after = request.query.get("after")
+        if after is not None and not (after.isdecimal() and len(after) < 20):
+            return self._problems.json(400, "after", "after must be a log index")
         if self._busy:
             return self._problems.json(503, "busy", "another backup is being made of this replica")
         found = self._host.backup()
@@ -58,12 +67,37 @@ class BackupHandler:
         outline, view = found
         self._busy = True
         try:
+            if after is not None:
+                return await self._send_log(request, int(after), records, outline)
             head = BackupHead(FORMAT, genesis, records, outline.checkpoint, outline.body)
             return await _send(request, head, outline, view)
         finally:
             self._busy = False
             if view is not None:
                 view.close()
+
+    async def _send_log(
+        self,
+        request: web.Request,
+        after: int,
+        records: tuple[CertifiedRecord, ...],
+        outline: Outline,
+    ) -> web.StreamResponse:
+        """Send the entries up to the checkpoint from disk, and the later ones from memory."""
+        entries: Iterator[Entry] = (e for e in outline.entries if e.header.index > after)
+        if outline.checkpoint is not None:
+            old = await asyncio.to_thread(self._host.old_entries, after, outline.checkpoint.header)
+            if old is None:
+                gone = f"the log after entry {after} is gone: raise spec.logRetention"
+                return self._problems.json(410, "log-gone", gone)
+            entries = itertools.chain(old, entries)
+        parts = increment(records, entries, outline)
+        response = web.StreamResponse(headers={"Content-Type": OCTETS})
+        await response.prepare(request)
+        while (part := await asyncio.to_thread(next, parts, None)) is not None:
+            await response.write(framed(part))
+        await response.write_eof()
+        return response
 
     def _refused(self, text: str) -> str | None:
         """Why a permit is invalid; None if it is valid."""

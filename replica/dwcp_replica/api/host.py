@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 from dwcp.crdt import Operation, Store
 from dwcp.crdt.exchanges import Heard
+from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
@@ -189,6 +190,10 @@ class Host(Protocol):
 
     def certified(self) -> tuple[CertifiedRecord, ...] | None:
         """The epoch records after genesis, with their certificates; None while not running."""
+        ...
+
+    def old_entries(self, after: int, last: Header) -> Iterator[Entry] | None:
+        """Read the entries above `after` up to `last` from disk; None if one is gone. Blocks."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

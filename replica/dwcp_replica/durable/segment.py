@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 from mmap import mmap
-from typing import Final
+from typing import BinaryIO, Final
 
 MAGIC: Final = b"DWCPLOG\x01"
 """The last byte is the version of the format."""
@@ -131,6 +131,17 @@ def each_record(header: SegmentHeader, data: bytes | mmap) -> Iterator[bytes]:
         yield found[1]
         offset += FRAME_BYTES + len(found[1])
         ordinal += 1
+
+
+def stream_records(file: BinaryIO) -> Iterator[bytes]:
+    """Read a segment that may still change, up to its first invalid record. Raises HeaderError."""
+    header = SegmentHeader.decode(file.read(HEADER_BYTES))
+    while frame := _frame_at(header, file.read(FRAME_BYTES), 0):
+        length, ordinal, crc = frame
+        payload = file.read(length)
+        if crc != _payload_crc(header, ordinal, payload):
+            return
+        yield payload
 
 
 def has_record_after(header: SegmentHeader, data: bytes, offset: int) -> bool:

@@ -58,6 +58,7 @@ from dwcp_replica.core.effects import Record
 from dwcp_replica.durable.archive import archive_segments
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
 from dwcp_replica.durable.files import replace_file, sync_directory, write_all
+from dwcp_replica.durable.old_log import retire
 from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
@@ -226,10 +227,11 @@ class Wal:
         self.sync()
         return tail.header.segment
 
-    def remove_before(self, segment: int, archive: Path) -> None:
+    def remove_before(self, segment: int, archive: Path, retention_bytes: int = 0) -> None:
         """Delete the segments before this one, which must have been made by `start_over`.
 
         Their headers and election certificates are evidence and are copied to the archive first.
+        Up to `retention_bytes` of whole segments stay there too, for incremental backups.
         Raises DiskFull, and then deletes nothing. Raises DiskFailure.
         """
         self._check_usable()
@@ -244,9 +246,8 @@ class Wal:
                 raise DiskFull(f"no room for the archive in {archive}: free some") from error
             raise self._fail(f"cannot archive a segment: {error}") from error
         self._state = state
-        for path in paths:
-            self._other_bytes -= path.stat().st_size
-            path.unlink()
+        self._other_bytes -= sum(path.stat().st_size for path in paths)
+        retire(paths, archive, retention_bytes)
 
     @property
     def segment(self) -> int:

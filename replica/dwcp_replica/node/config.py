@@ -70,7 +70,7 @@ class NodeConfig:
     size that triggers a snapshot and truncation. `cuts`: for tests, the file of links that are cut
     (node/partitions.py). `client_tls`: the client port speaks TLS, with the member's own
     certificate, which the genesis names, or with the one in `client_tls_files`. `restore`: path or
-    URL of the backup to restore.
+    URL of the backup to restore. `log_retention_bytes`: how much truncated log to keep for backups.
     """
 
     data: Path
@@ -83,6 +83,7 @@ class NodeConfig:
     stay_on_refusal: bool = False
     machine: str | None = None
     log_bytes: int = LOG_BYTES_MIN
+    log_retention_bytes: int = 0
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     cuts: Path | None = None

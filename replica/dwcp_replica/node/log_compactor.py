@@ -35,12 +35,18 @@ class LogCompactor:
     """Decides when to compact the log, and does so in the background."""
 
     def __init__(
-        self, wal: Wal | None, state: StateDirectory, archive: Path, log_bytes: int = LOG_BYTES_MIN
+        self,
+        wal: Wal | None,
+        state: StateDirectory,
+        archive: Path,
+        log_bytes: int = LOG_BYTES_MIN,
+        retention_bytes: int = 0,
     ) -> None:
         self._wal = wal
         self._state = state
         self._archive = archive
         self._log_bytes = log_bytes
+        self._retention_bytes = retention_bytes
         self._kept_bytes = 0
         self._spread = random.uniform(1.0, SPREAD_MAX)  # noqa: S311 no secret
         self._wanted: tuple[int, int] | None = None
@@ -110,7 +116,9 @@ class LogCompactor:
         try:
             await loop.run_in_executor(self._copies, self._state.snapshot, saved)
             before = self._wal.total_bytes
-            await loop.run_in_executor(disk, self._wal.remove_before, segment, self._archive)
+            await loop.run_in_executor(
+                disk, self._wal.remove_before, segment, self._archive, self._retention_bytes
+            )
         except DiskFull as error:
             self._put_off(error)
             return

@@ -12,12 +12,14 @@ import asyncio
 import logging
 import signal
 import ssl
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
 from dwcp.certificates import renewing_context
+from dwcp.wire.chain import Entry, Header
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.rekey import KeyRequest, NextKey
@@ -36,6 +38,7 @@ from dwcp_replica.durable import (
     MissingDirectory,
     RemovedMember,
 )
+from dwcp_replica.durable.old_log import OldLog
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.admission import Admission
@@ -222,6 +225,7 @@ class ReplicaProcess:
             self._make_hooks,
             self.config.log_bytes,
             self.config.features,
+            self.config.log_retention_bytes,
         )
         if self._keeper is not None and (invitation := self._keeper.invitation) is not None:
             running.introduce(invitation.records)
@@ -341,6 +345,11 @@ class ReplicaProcess:
     def certified(self) -> tuple[CertifiedRecord, ...] | None:
         """The epoch records after genesis, with their certificates; None while not running."""
         return None if self.running is None else self.running.certified
+
+    def old_entries(self, after: int, last: Header) -> Iterator[Entry] | None:
+        """Read the entries above `after` up to `last` from disk; None if one is gone. Blocks."""
+        assert self._directory is not None, "opened"
+        return OldLog(self._directory.wal_path, self._directory.archive_path).entries(after, last)
 
     def backup(self) -> tuple[Outline, View | None] | None:
         """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""

@@ -95,6 +95,7 @@ class RunningReplica:
         make_hooks: HookMaker | None,
         log_bytes: int = LOG_BYTES_MIN,
         features: frozenset[Feature] = USUAL,
+        log_retention_bytes: int = 0,
     ) -> None:
         outbound: OutboundHook | None = None
         reply: ReplyHook | None = None
@@ -121,7 +122,9 @@ class RunningReplica:
         self._gate = SignatureGate(found.verifier, self._threads)
         self._state = found.state
         self._checkpoints = found.checkpoints
-        self.compactor = LogCompactor(found.wal, found.state, directory.archive_path, log_bytes)
+        self.compactor = LogCompactor(
+            found.wal, found.state, directory.archive_path, log_bytes, log_retention_bytes
+        )
         self.engine = Engine(
             found.core, store, found.checkpoints, found.journal, self.compactor, self, metrics
         )

@@ -11,7 +11,7 @@ deleted, because signatures for the old cluster are not valid in the new one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -21,12 +21,15 @@ from dwcp.wire.backup import (
     FORMAT,
     BackupEnd,
     BackupEntries,
+    BackupEpochs,
     BackupHead,
+    BackupLinks,
     BackupPart,
     BackupRecords,
 )
-from dwcp.wire.chain import Entry
-from dwcp.wire.envelope import batch_digest, decode_batch
+from dwcp.wire.chain import Entry, Header
+from dwcp.wire.envelope import Batch, batch_digest, decode_batch
+from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Origin, check_genesis, is_complete, scope_of
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.core.certificates import Membership
@@ -37,6 +40,7 @@ from dwcp_replica.store.records import StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
 
 PART_BYTES: Final = 1024 * 1024
+HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
 SESSIONS: Final = b"\x01"
 SESSIONS_END: Final = b"\x03"
@@ -71,6 +75,23 @@ def shown(head: BackupHead, outline: Outline, view: View | None) -> Iterator[Bac
     yield BackupEnd(outline.certificate)
 
 
+def increment(
+    records: tuple[CertifiedRecord, ...], entries: Iterable[Entry], outline: Outline
+) -> Iterator[BackupPart]:
+    """Generate the parts of an incremental backup. `entries` end where the outline ends."""
+    yield BackupEpochs(records)
+    group: list[Entry] = []
+    size = 0
+    for entry in entries:
+        group.append(entry)
+        size += len(entry.body) + HEADER_BYTES
+        if size >= PART_BYTES:
+            yield BackupEntries(tuple(group))
+            group, size = [], 0
+    yield BackupEntries(tuple(group))
+    yield BackupEnd(outline.certificate if outline.entries else outline.checkpoint)
+
+
 def _walk(view: View, place: bytes) -> Iterator[tuple[bytes, bytes]]:
     node = view.node(place)
     if node is None:
@@ -90,6 +111,16 @@ def _walk(view: View, place: bytes) -> Iterator[tuple[bytes, bytes]]:
 # --- restoring ------------------------------------------------------------------------------------
 
 
+def batch_of(entry: Entry) -> Batch:
+    """Decode an entry's body, which must match its header. Raises BackupFaultError."""
+    if batch_digest(entry.body) != entry.header.batch:
+        raise BackupFaultError(f"entry {entry.header.index} is not what its header says")
+    try:
+        return decode_batch(entry.body)
+    except (msgspec.DecodeError, RecursionError):
+        raise BackupFaultError(f"entry {entry.header.index} cannot be decoded") from None
+
+
 class Importer:
     """Restores a backup into empty records, part by part. Then `origin` names what was restored.
 
@@ -107,10 +138,21 @@ class Importer:
         self._store: Store | None = None
         self._top = ZERO_HASH
         self._index = 0
+        self._cut: tuple[int, bytes] | None = None
         self._unsaved_bytes = 0
         self.origin: Origin | None = None
         self.count = 0
         self.revision = 0
+
+    @property
+    def index(self) -> int:
+        """The index of the last entry that was executed."""
+        return self._whole().applied_index
+
+    @property
+    def stamp_ms(self) -> int:
+        """The agreed time of that entry, in Unix milliseconds."""
+        return self._whole().stamp_ms
 
     def take(self, part: BackupPart) -> None:
         """Process the next part.
@@ -125,6 +167,13 @@ class Importer:
             case BackupEntries(entries):
                 for entry in entries:
                     self._apply(entry)
+            case BackupEpochs(records):
+                self._take_epochs(records)
+            case BackupLinks(headers):
+                self._whole()
+                self._cut = self._cut or (self._index, self._top)
+                for header in headers:
+                    self._link(header)
             case BackupEnd():
                 self._end(part)
 
@@ -184,6 +233,12 @@ class Importer:
         record = self._record(epoch)
         return Membership(record, scope_of(self._record(0), record), self._verifier)
 
+    def _take_epochs(self, records: tuple[CertifiedRecord, ...]) -> None:
+        if self._chain is None:
+            raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
+        if (problem := self._chain.extend(records)) is not None:
+            raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
+
     def _take_records(self, pairs: tuple[tuple[bytes, bytes], ...]) -> None:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
@@ -241,25 +296,23 @@ class Importer:
         self._records.set(ROOT, msgspec.msgpack.encode(root))
         return self._records.digest()
 
-    def _apply(self, entry: Entry) -> None:
-        store, header = self._whole(), entry.header
+    def _link(self, header: Header) -> None:
         if (header.index, header.prev) != (self._index + 1, self._top):
             raise BackupFaultError(f"entry {header.index} does not follow entry {self._index}")
-        if batch_digest(entry.body) != header.batch:
-            raise BackupFaultError(f"entry {header.index} is not what its header says")
-        try:
-            batch = decode_batch(entry.body)
-        except msgspec.DecodeError:
-            raise BackupFaultError(f"entry {header.index} cannot be decoded") from None
-        if header.epoch != store.record.epoch:
-            store.enter(self._record(header.epoch))  # each epoch has its own clients and members
-        store.apply(header.index, batch)
         self._top, self._index = header.hash(), header.index
 
-    def _end(self, end: BackupEnd) -> None:
-        store = self._whole()
-        assert self._head is not None, "begun"
-        assert self._chain is not None, "begun"
+    def _apply(self, entry: Entry) -> None:
+        store, header = self._whole(), entry.header
+        if self._cut is not None:
+            raise BackupFaultError("the backup's parts are not in order")
+        self._link(header)
+        if header.epoch != store.record.epoch:
+            store.enter(self._record(header.epoch))  # each epoch has its own clients and members
+        store.apply(header.index, batch_of(entry))
+
+    def prove(self, end: BackupEnd) -> None:
+        """Check that all entries so far are final. More may follow. Raises BackupFaultError."""
+        self._whole()
         if end.certificate is not None:
             header = end.certificate.header
             membership = self._membership(header.epoch)
@@ -270,14 +323,19 @@ class Importer:
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         elif not self._is_known(self._index, self._top):
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
-        record = self._chain.current
+
+    def _end(self, end: BackupEnd) -> None:
+        self.prove(end)
+        assert self._chain is not None, "begun"
+        store, record = self._whole(), self._chain.current
+        index, top = self._cut or (self._index, self._top)
         self.revision = store.revision
         store.digest()  # this also writes everything to the records that was still in memory
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:
             self._records.remove(key)
         state = self._rewrite(ZERO_HASH)
         self.origin = Origin(
-            self._chain.genesis.hash(), record.epoch, record.hash(), self._index, self._top, state
+            self._chain.genesis.hash(), record.epoch, record.hash(), index, top, state
         )
 
     def _is_known(self, index: int, top: bytes) -> bool:

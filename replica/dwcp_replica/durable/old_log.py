@@ -1,0 +1,78 @@
+"""Keeps log segments after a snapshot has replaced them, and reads entries for incremental backups.
+
+Segments also contain entries that a later view replaced, and copies of entries. The final ones are
+found by following the hashes back from a stable checkpoint. Readers take no lock: if a segment
+disappears meanwhile, entries are missing, and the backup is taken from another member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from dwcp.wire.chain import Entry, Header
+from dwcp_replica.core.effects import EntryRecord, Record
+from dwcp_replica.durable.segment import HeaderError, stream_records
+
+_decoder = msgspec.msgpack.Decoder(Record)
+
+
+def retire(segments: Sequence[Path], archive: Path, retention_bytes: int) -> None:
+    """Take segments out of the log, and keep the newest in the archive, up to this total size."""
+    for path in segments:
+        if retention_bytes:
+            with suppress(OSError):  # a full disk needs the room more than a backup does
+                path.replace(archive / path.name)
+        path.unlink(missing_ok=True)
+    for path in sorted(archive.glob("*.seg"), reverse=True):
+        retention_bytes -= path.stat().st_size
+        if retention_bytes < 0:
+            path.unlink()
+
+
+@dataclass(frozen=True, slots=True)
+class OldLog:
+    """The entries in a member's current and retired segments."""
+
+    wal: Path
+    archive: Path
+
+    def entries(self, after: int, last: Header) -> Iterator[Entry] | None:
+        """The entries above index `after` that lead to `last`, or None if one is missing.
+
+        This call and the iterator both block.
+        """
+        names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
+        wanted, missing = last.hash(), last.index - after
+        plan: list[tuple[str, list[bytes]]] = []
+        for name in sorted(names, reverse=True):
+            if missing <= 0:
+                break
+            previous = {e.header.hash(): e.header.prev for e in self._read(name)}
+            hashes = []
+            while missing and wanted in previous:
+                hashes.append(wanted)
+                wanted, missing = previous[wanted], missing - 1
+            plan.append((name, hashes))
+        return None if missing > 0 else self._follow(plan)
+
+    def _follow(self, plan: list[tuple[str, list[bytes]]]) -> Iterator[Entry]:
+        for name, hashes in reversed(plan):
+            for entry in self._read(name):
+                if not hashes:
+                    break
+                if entry.header.hash() == hashes[-1]:
+                    hashes.pop()
+                    yield entry
+
+    def _read(self, name: str) -> Iterator[Entry]:
+        for place in (self.wal, self.archive):
+            with suppress(OSError, HeaderError), (place / name).open("rb") as file:
+                for record in map(_decoder.decode, stream_records(file)):
+                    if isinstance(record, EntryRecord):
+                        yield record.entry
+                return

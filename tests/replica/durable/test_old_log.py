@@ -1,0 +1,37 @@
+"""Retained segments: their total size, and the entries that are read from them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dwcp.wire.chain import Entry, Header
+from dwcp_replica.core.effects import EntryRecord
+from dwcp_replica.durable.old_log import OldLog
+from replica.durable.logs import open_wal
+
+
+def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> None:
+    log = OldLog(tmp_path / "wal", tmp_path / "archive")
+    wal, _, _ = open_wal(log.wal, 2000)
+    final, previous = [], bytes(32)
+    for index in range(1, 31):
+        lost, kept = (
+            Entry(Header(0, term, index, bytes(32), previous, bytes(64)), b"") for term in (1, 2)
+        )
+        wal.append([EntryRecord(lost), EntryRecord(kept)])
+        final.append(kept)
+        previous = kept.header.hash()
+    last, copies = final[-1].header, [EntryRecord(entry) for entry in final[-2:]]
+
+    wal.remove_before(wal.start_over(copies), log.archive, 10**6)
+    for after in (0, 13, 29, 30, 31):
+        assert list(log.entries(after, last)) == final[after:]
+
+    wal.remove_before(wal.start_over(copies), log.archive, 6000)
+    assert sum(path.stat().st_size for path in log.archive.glob("*.seg")) <= 6000
+    assert list(log.entries(24, last)) == final[24:]
+    assert log.entries(0, last) is None
+
+    wal.remove_before(wal.start_over(copies), log.archive)
+    assert not list(log.archive.glob("*.seg"))
+    wal.close()
