@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
+import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, NoReturn
 
-import aiohttp
 import click
 import msgspec
 from aiohttp import web
 
-from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import EpochRecord
-from dwcp_cli import fetch_backup
-from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.admin import genesis_of
+from dwcp_cli.backups import encryption
+from dwcp_cli.backups.catalog import Catalog, time_text
+from dwcp_cli.backups.errors import BackupError
+from dwcp_cli.backups.storage import open_storage
+from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_ANSWER: Final = 4
-AGAIN_S: Final = 1.0
+_FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
 _data = click.option(
     "--data",
@@ -56,127 +59,234 @@ class _Hash(click.ParamType[bytes]):
 _genesis_hash = click.option(
     "--genesis", type=_Hash(), metavar="HASH", help="The genesis hash that you trust."
 )
+_key_file = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
+_at = click.option(
+    "--at",
+    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"]),
+    metavar="TIME",
+    help="The point in time to restore, such as 2026-01-01T14:30:00Z.",
+)
 
 
 @click.group()
 def backup() -> None:
-    """Take backups and check them."""
+    """Take backups and check them.
+
+    A LOCATION is a directory or s3://BUCKET/PREFIX. A SOURCE is a location, or one backup in it.
+    For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
+    """
+
+
+@backup.command()
+@click.argument("file", type=_FILE)
+def keygen(file: Path) -> None:
+    """Write a new encryption key to FILE."""
+    with _reporting():
+        encryption.write_key(file)
+    click.echo(f"wrote {file}. Keep a copy in a safe place: you cannot restore without it")
 
 
 @backup.command()
 @_data
 @click.option(
     "--to",
-    "directory",
-    type=click.Path(path_type=Path, file_okay=False, exists=True),
-    default=Path(),
-    show_default="the present directory",
-    metavar="DIR",
-    help="Where backups lie.",
+    "location",
+    default=".",
+    show_default=True,
+    metavar="LOCATION",
+    help="A directory, or s3://BUCKET/PREFIX.",
 )
-@click.option("--keep", type=click.IntRange(min=1), help="Number of backups to keep.")
+@_key_file
+@click.option(
+    "--incremental",
+    type=click.IntRange(0, 9000),
+    default=0,
+    metavar="N",
+    help="Take N incremental backups between two full ones.",
+)
+@click.option("--keep", type=click.IntRange(min=1), help="Number of full backups to keep.")
+@click.option(
+    "--keep-days",
+    type=click.IntRange(min=0),
+    default=0,
+    help="Keep what is needed to restore the last so many days.",
+)
+@click.option(
+    "--every",
+    "every_s",
+    type=click.FloatRange(min=0.1),
+    metavar="SECONDS",
+    help="Keep running, and take a backup at this interval.",
+)
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=60.0)
 @OUTPUT
 def create(
     data_dir: Path,
-    directory: Path,
+    location: str,
+    key_file: Path | None,
+    incremental: int,
     keep: int | None,
+    keep_days: int,
+    every_s: float | None,
     permit_file: Path | None,
     result: Path | None,
     timeout_s: float,
     output: str,
 ) -> None:
     """Take a backup of a running cluster, and check it."""
-    genesis = genesis_of(data_dir)
-    began = time.monotonic()
-    if permit_file is not None:
-        permit = permit_file.read_bytes()
-    else:
-        permit = fetch_backup.make_permit(genesis, admin_key(data_dir))
-    try:
-        known = known_of(data_dir)
-        taken = asyncio.run(_create(data_dir, genesis, known, permit, directory, timeout_s))
-    except (fetch_backup.NotTakenError, BadCluster) as error:
+    from dwcp_cli.backups.attempt import Attempt, Policy
+
+    policy = Policy(incremental, keep, keep_days)
+    with _reporting():
+        catalog = Catalog(open_storage(location), encryption.read_key(key_file))
+    while True:
+        code = 0
+        try:
+            with TemporaryDirectory() as scratch:
+                row = Attempt(data_dir, permit_file, catalog, Path(scratch)).run(policy, timeout_s)
+        except (NotTakenError, BadCluster, BackupError, OSError) as error:
+            code = EXIT_BROKEN if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
+            row = {"error": str(error)[:3000]}
+            click.echo(f"error: {error}", err=True)
+        else:
+            _show(row, output)
         if result is not None:
-            result.write_text(json.dumps({"error": str(error)[:3000]}))
-        _fail(EXIT_NO_ANSWER, str(error))
-    if keep is not None:
-        for old in fetch_backup.prune(directory, genesis.cluster, keep):
-            click.echo(f"removed {old}", err=True)
-    row = {**taken.row(), "seconds": round(time.monotonic() - began, 3)}
-    if result is not None:
-        result.write_text(json.dumps(row))
-    _show(row, output)
+            result.write_text(json.dumps(row))
+        if every_s is None:
+            sys.exit(code)
+        time.sleep(min(every_s, 60) if code else every_s)
 
 
-async def _create(
-    data_dir: Path,
-    genesis: EpochRecord,
-    known: Sequence[CertifiedRecord],
-    permit: bytes,
-    directory: Path,
-    timeout_s: float,
-) -> fetch_backup.VerifiedBackup:
-    """Take a backup from any member that has a valid one. Raises NotTakenError."""
-    path = directory / fetch_backup.file_name(genesis.cluster)
-    ends_s, trust = time.monotonic() + timeout_s, trust_in(data_dir)
-    async with aiohttp.ClientSession() as http:
-        while True:
-            chain = await follow(http, genesis, known, trust)
-            said: list[str] = []
-            for member in await fetch_backup.members_of(http, chain, trust):
-                try:
-                    return await fetch_backup.take(http, genesis, member, permit, path, trust)
-                except fetch_backup.NotTakenError as error:
-                    said.append(str(error))
-            if time.monotonic() >= ends_s:
-                raise fetch_backup.NotTakenError(
-                    "no member sent a valid backup: " + "; ".join(said)
-                )
-            await asyncio.sleep(AGAIN_S)
+@backup.command("list")
+@click.argument("location")
+@OUTPUT
+def list_(location: str, output: str) -> None:
+    """List the backups in LOCATION, without checking them."""
+    with _reporting():
+        catalog = Catalog(open_storage(location), None)
+        chains = catalog.chains()
+    for chain in chains:
+        for number, file in chain.files.items():
+            row: dict[str, object] = {
+                "file": catalog.storage.url(file.name),
+                "kind": "incremental" if number else "full",
+                "written": time_text(file.written_s),
+                "bytes": file.size_bytes,
+            }
+            _show(row, output)
 
 
 @backup.command()
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("source")
 @_data
 @_genesis_hash
+@_key_file
+@click.option(
+    "--max-age",
+    "max_age_s",
+    type=click.FloatRange(min=0),
+    metavar="SECONDS",
+    help="Fail if the newest good backup is older.",
+)
 @OUTPUT
-def verify(file: Path, data_dir: Path, genesis: bytes | None, output: str) -> None:
-    """Check FILE from the genesis to its last entry. Works offline."""
-    _show(_checked(file, genesis or genesis_of(data_dir).hash()).row(), output)
+def verify(
+    source: str,
+    data_dir: Path,
+    genesis: bytes | None,
+    key_file: Path | None,
+    max_age_s: float | None,
+    output: str,
+) -> None:
+    """Check the backups in SOURCE by restoring them in memory. Needs no cluster."""
+    from dwcp_cli.backups.replay import Replay
+
+    genesis = genesis or genesis_of(data_dir).hash()
+    problems, newest_s = [], 0.0
+    with _reporting():
+        catalog, chains, _ = Catalog.find(source, encryption.read_key(key_file))
+        for chain in chains:
+            try:
+                verified = Replay(genesis).read(catalog, chain).finish()
+            except BackupError as error:
+                problems.append(str(error))
+                continue
+            newest_s = max(newest_s, chain.last.written_s)
+            _show(verified.row(catalog.storage.url(chain.last.name), chain.size_bytes), output)
+    if max_age_s is not None and time.time() - newest_s > max_age_s:
+        problems.append(f"no good backup was written in the last {max_age_s:.0f} s")
+    if problems:
+        _fail(EXIT_BROKEN, "\nerror: ".join(problems))
 
 
 @backup.command()
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("source")
+@click.option("--to", "file", type=_FILE, required=True, help="The new file. It is not encrypted.")
+@_at
+@_data
+@_genesis_hash
+@_key_file
+@OUTPUT
+def export(
+    source: str,
+    file: Path,
+    at: datetime | None,
+    data_dir: Path,
+    genesis: bytes | None,
+    key_file: Path | None,
+    output: str,
+) -> None:
+    """Check SOURCE, and write one file from which `dwcp up` can restore a cluster."""
+    from dwcp_cli.backups.replay import assemble
+
+    genesis = genesis or genesis_of(data_dir).hash()
+    if file.exists():
+        _fail(EXIT_BROKEN, f"{file} exists: name a new file with --to")
+    with _reporting():
+        verified = assemble(source, encryption.read_key(key_file), genesis, at, file)
+    _show(verified.row(str(file), file.stat().st_size), output)
+
+
+@backup.command()
+@click.argument("source")
 @click.option("--genesis", type=_Hash(), metavar="HASH", required=True)
+@_at
+@_key_file
 @click.option("--listen", default="127.0.0.1:7430", show_default=True, metavar="HOST:PORT")
-def serve(file: Path, genesis: bytes, listen: str) -> None:
-    """Check FILE, then serve it to the members of a cluster that is restored from it."""
-    taken = _checked(file, genesis)
+def serve(
+    source: str, genesis: bytes, at: datetime | None, key_file: Path | None, listen: str
+) -> None:
+    """Check SOURCE, then serve it to the members of a cluster that is restored from it."""
+    from dwcp_cli.backups.replay import assemble
+
     host, _, port = listen.rpartition(":")
     if not port.isdecimal():
         raise click.UsageError(f"--listen {listen} is not HOST:PORT")
-    origin = msgspec.msgpack.encode(taken.origin)
+    with _reporting(), TemporaryDirectory() as scratch:
+        file = Path(scratch) / "backup"
+        origin = assemble(source, encryption.read_key(key_file), genesis, at, file).origin
 
-    async def shown(_request: web.Request) -> web.Response:
-        return web.Response(body=origin, content_type="application/msgpack")
+        async def shown(_request: web.Request) -> web.Response:
+            return web.Response(
+                body=msgspec.msgpack.encode(origin), content_type="application/msgpack"
+            )
 
-    async def whole(_request: web.Request) -> web.FileResponse:
-        return web.FileResponse(file)
+        async def whole(_request: web.Request) -> web.FileResponse:
+            return web.FileResponse(file)
 
-    app = web.Application()
-    app.router.add_get("/origin", shown)
-    app.router.add_get("/backup", whole)
-    click.echo(f"serving entry {taken.origin.index} of {file} on {listen}")
-    web.run_app(app, host=host, port=int(port), print=None, access_log=None)
+        app = web.Application()
+        app.router.add_get("/origin", shown)
+        app.router.add_get("/backup", whole)
+        click.echo(f"serving entry {origin.index} of {source} on {listen}")
+        web.run_app(app, host=host, port=int(port), print=None, access_log=None)
 
 
-def _checked(file: Path, genesis: bytes) -> fetch_backup.VerifiedBackup:
+@contextmanager
+def _reporting() -> Iterator[None]:
     try:
-        return fetch_backup.check(file, genesis)
-    except fetch_backup.NotTakenError as error:
+        yield
+    except (BackupError, OSError) as error:
         _fail(EXIT_BROKEN, str(error))
 
 

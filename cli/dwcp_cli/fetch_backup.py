@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import random
 import ssl
 import time
 from dataclasses import dataclass
@@ -16,8 +17,10 @@ import msgspec
 from dwcp.ask import as_answered
 from dwcp.directory import Trust, pinned
 from dwcp.epochs import RecordChain
+from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import BackupDamagedError, Permit
+from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, Member, Origin
 
 if TYPE_CHECKING:
@@ -28,34 +31,23 @@ PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
 PIECE_BYTES: Final = 1024 * 1024
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
-_SHORT: Final = aiohttp.ClientTimeout(total=1.0)
+_SHORT: Final = aiohttp.ClientTimeout(total=2.0)
 
 
 class NotTakenError(Exception):
     """A member sent no backup, or an invalid one."""
 
 
+class _Progress(msgspec.Struct, rename="camel"):
+    applied_index: int
+
+
 @dataclass(frozen=True, slots=True)
 class VerifiedBackup:
-    """A backup that was checked. `revision` is that of the keys, `records` of the state."""
+    """A backup that was checked."""
 
     path: Path
     origin: Origin
-    revision: int
-    records: int
-    size_bytes: int
-
-    def row(self) -> dict[str, object]:
-        """As it is printed."""
-        return {
-            "file": str(self.path),
-            "genesis": self.origin.genesis.hex(),
-            "epoch": self.origin.epoch,
-            "index": self.origin.index,
-            "revision": self.revision,
-            "records": self.records,
-            "bytes": self.size_bytes,
-        }
 
 
 def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
@@ -76,7 +68,6 @@ def check(path: Path, genesis: bytes) -> VerifiedBackup:
 
     try:
         found: Importer = read_backup(path, MemoryRecords(), os.environ.get("DWCP_MACHINE"))
-        size_bytes = path.stat().st_size
     except (BackupFaultError, BackupDamagedError) as error:
         raise NotTakenError(f"{path} does not hold: {error}") from None
     except OSError as error:
@@ -87,7 +78,7 @@ def check(path: Path, genesis: bytes) -> VerifiedBackup:
             f"{path} is of the cluster with genesis {found.origin.genesis.hex()}, "
             f"not of {genesis.hex()}"
         )
-    return VerifiedBackup(path, found.origin, found.revision, found.count, size_bytes)
+    return VerifiedBackup(path, found.origin)
 
 
 async def take(
@@ -101,20 +92,28 @@ async def take(
     """Take a backup from one member into a file, checked and synced. Raises NotTakenError."""
     making = path.with_name(path.name + ".tmp")
     try:
-        await _download(http, member, permit, making, trust)
+        await download(http, member, permit, making, trust)
         taken = check(making, genesis.hash())
         making.replace(path)
     except OSError as error:
         raise NotTakenError(f"{path} cannot be written: {error.strerror}") from None
     finally:
         making.unlink(missing_ok=True)
-    return VerifiedBackup(path, taken.origin, taken.revision, taken.records, taken.size_bytes)
+    return VerifiedBackup(path, taken.origin)
 
 
-async def _download(
-    http: aiohttp.ClientSession, member: Member, permit: bytes, path: Path, trust: Trust
+async def download(
+    http: aiohttp.ClientSession,
+    member: Member,
+    permit: bytes,
+    path: Path,
+    trust: Trust,
+    after: int | None = None,
 ) -> None:
-    url = f"{member.client.rstrip('/')}/dwcp/v1/backup"
+    """Save a member's backup, or only its log above `after`, unchecked. Raises NotTakenError."""
+    url = f"{member.client.rstrip('/')}/dwcp/v1/backup" + (
+        "" if after is None else f"?after={after}"
+    )
     headers = {PERMIT_HEADER: base64.b64encode(permit).decode()}
     try:
         async with http.get(url, headers=headers, ssl=trust(member), timeout=_TIMEOUT) as response:
@@ -133,33 +132,34 @@ async def _download(
 
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
-) -> list[Member]:
-    """The members to ask for a backup, fastest first and silent ones last."""
-    named = {m.name: m for m in (*chain.current.members, *chain.genesis.members)}
+) -> tuple[list[Member], int]:
+    """The members to ask for a backup, silent ones last, and the index that it must reach.
 
-    async def ask(member: Member) -> Member | None:
-        url = f"{member.client.rstrip('/')}/healthz"
+    That is the highest index that f+1 members have executed. Liars cannot raise it above that of
+    all honest members. The order is random, so that a liar cannot stall every attempt.
+    """
+    record = chain.current
+
+    async def ask(member: Member) -> tuple[Member, int]:
+        url = f"{member.client.rstrip('/')}/dwcp/v1/status"
         try:
-            async with http.get(url, ssl=trust(member), timeout=_SHORT):
-                return member
-        except (aiohttp.ClientError, ssl.SSLError, TimeoutError):
-            return None
+            async with http.get(url, ssl=trust(member), timeout=_SHORT) as response:
+                body = await read_body(response, PIECE_BYTES)
+            return member, msgspec.json.decode(body, type=_Progress).applied_index
+        except (
+            aiohttp.ClientError,
+            ssl.SSLError,
+            TimeoutError,
+            msgspec.DecodeError,
+            RecursionError,
+        ):
+            return member, -1
 
-    async with as_answered(map(ask, named.values())) as answers:
+    async with as_answered(map(ask, record.members)) as answers:
         found = [await answer for answer in answers]
-    first = [member for member in found if member is not None]
-    return [*first, *(member for member in named.values() if member not in first)]
-
-
-def file_name(cluster: str) -> str:
-    """A backup's name: files of one cluster sort by time."""
-    return f"{cluster}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{SUFFIX}"
-
-
-def prune(directory: Path, cluster: str, keep: int) -> list[Path]:
-    """Remove all but the newest `keep` backups of a cluster; what was removed."""
-    found = sorted(directory.glob(f"{cluster}-????????T??????Z{SUFFIX}"))
-    old = found[:-keep]
-    for path in old:
-        path.unlink(missing_ok=True)
-    return old
+    random.shuffle(found)
+    members = [member for member, _ in sorted(found, key=lambda one: one[1] < 0)]
+    names = {member.name for member in members}
+    members += [member for member in chain.genesis.members if member.name not in names]
+    indexes = sorted((index for _, index in found), reverse=True)
+    return members, indexes[liars(len(found), record.trust)]

@@ -1,0 +1,156 @@
+"""Takes one backup: download it, verify it, store it, and only then delete old ones.
+
+An incremental backup is verified together with its chain, as read from the storage. So each
+success shows that a restore works. If the chain cannot be continued, a full backup starts a new
+one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import click
+
+from dwcp.directory import trust_in
+from dwcp.errors import BadCluster
+from dwcp.wire.records import Member
+from dwcp_cli import fetch_backup
+from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.backups.catalog import Catalog, Chain
+from dwcp_cli.backups.errors import BackupError
+from dwcp_cli.backups.replay import Replay, Verified
+from dwcp_cli.fetch_backup import NotTakenError
+from dwcp_replica.node.restore_backup import pieces_of
+
+AGAIN_S: Final = 1.0
+CHAIN_S_MAX: Final = 300.0
+"""Half the time of a backup Pod. A chain that takes longer must not prevent a full backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The options `--incremental`, `--keep` and `--keep-days`."""
+
+    incremental: int
+    keep: int | None
+    keep_days: int
+
+
+class Attempt:
+    """One attempt to back up the cluster in `data_dir`."""
+
+    def __init__(
+        self, data_dir: Path, permit_file: Path | None, catalog: Catalog, scratch: Path
+    ) -> None:
+        self._began_s = time.monotonic()
+        self._genesis = genesis_of(data_dir)
+        self._known = known_of(data_dir)
+        self._trust = trust_in(data_dir)
+        if permit_file is not None:
+            self._permit = permit_file.read_bytes()
+        else:
+            self._permit = fetch_backup.make_permit(self._genesis, admin_key(data_dir))
+        self._catalog = catalog
+        self._file = scratch / "download"
+        self._stored_index = 0
+        self._warnings: list[str] = []
+
+    def run(self, policy: Policy, timeout_s: float) -> dict[str, object]:
+        """Take the backup and describe it. Raises NotTakenError, BadCluster, OSError."""
+        row = self._take(policy.incremental, timeout_s)
+        if policy.keep or policy.keep_days:
+            self._prune(policy.keep or 1, policy.keep_days)
+        row["seconds"] = round(time.monotonic() - self._began_s, 3)
+        if self._warnings:
+            row["warning"] = "; ".join(self._warnings)[:1500]
+        return row
+
+    def _take(self, incremental: int, timeout_s: float) -> dict[str, object]:
+        chains = self._catalog.chains(self._genesis.cluster)
+        if not chains or not (incremental or max(chains[-1].files)):
+            return self._full(timeout_s)
+        if max(chains[-1].files) < incremental:
+            with suppress(BackupError, NotTakenError):  # tried again and reported below
+                return self._extend(chains[-1])
+        row = self._full(timeout_s)
+        try:
+            self._extend(chains[-1])  # the old chain then covers the time until the new one
+        except (BackupError, NotTakenError, BadCluster, OSError) as error:
+            self._warnings.append(f"the log archive has a gap before this backup: {error}")
+        return row
+
+    def _full(self, timeout_s: float) -> dict[str, object]:
+        ends_s = time.monotonic() + timeout_s
+        while True:
+            try:
+                verified = self._fetch(None)
+            except NotTakenError:
+                if time.monotonic() >= ends_s:
+                    raise
+                time.sleep(AGAIN_S)
+            else:
+                name = self._catalog.next_name(self._genesis.cluster, time.time())
+                return self._store(name, verified)
+
+    def _extend(self, chain: Chain) -> dict[str, object]:
+        return self._store(chain.name(max(chain.files) + 1), self._fetch(chain))
+
+    def _store(self, name: str, verified: Verified) -> dict[str, object]:
+        self._catalog.add(name, self._file)
+        self._stored_index = verified.origin.index
+        return verified.row(self._catalog.storage.url(name), self._file.stat().st_size)
+
+    def _fetch(self, chain: Chain | None) -> Verified:
+        """Download a full backup, or the next one of a chain, from a member that has a good one."""
+        members, index_min = asyncio.run(self._members())
+        index_min = max(index_min, self._stored_index)
+        problems = []
+        replay: Replay | None = None
+        for member in members:
+            replay = replay or self._replay(chain)
+            try:
+                asyncio.run(self._download(member, None if chain is None else replay.index))
+                replay.take(member.name, pieces_of(self._file))
+            except NotTakenError as error:
+                problems.append(str(error))
+                continue
+            except BackupError as error:
+                problems.append(str(error))
+            else:
+                if replay.index >= index_min and not replay.is_cut:
+                    return replay.finish()
+                problems.append(f"{member.name}: it lacks the entries after {replay.index}")
+            replay = None
+        raise NotTakenError("no member sent a valid backup: " + "; ".join(problems))
+
+    def _replay(self, chain: Chain | None) -> Replay:
+        if chain is None:
+            return Replay(self._genesis.hash())
+        replay = Replay(self._genesis.hash(), ends_s=self._began_s + CHAIN_S_MAX)
+        return replay.read(self._catalog, chain)
+
+    async def _members(self) -> tuple[list[Member], int]:
+        async with aiohttp.ClientSession() as http:
+            try:
+                records = await follow(http, self._genesis, self._known, self._trust)
+            except SystemExit:  # a schedule must outlive a cluster that is down
+                raise BadCluster("the cluster cannot be reached for a backup") from None
+            return await fetch_backup.members_of(http, records, self._trust)
+
+    async def _download(self, member: Member, after: int | None) -> None:
+        async with aiohttp.ClientSession() as http:
+            await fetch_backup.download(http, member, self._permit, self._file, self._trust, after)
+
+    def _prune(self, keep: int, days: int) -> None:
+        try:
+            for name in self._catalog.expired(self._genesis.cluster, keep, days, time.time()):
+                self._catalog.storage.delete(name)
+                click.echo(f"removed {self._catalog.storage.url(name)}", err=True)
+        except OSError as error:
+            self._warnings.append(f"old backups were not deleted: {error}")
