@@ -723,6 +723,12 @@ spec:
                           - type: string
                           minimum: 0
                           x-kubernetes-int-or-string: true
+              logRetention:
+                description: 'How much old log each member keeps on its volume for incremental backups,
+                  such as 256Mi. Absent: none. A change restarts members one at a time.'
+                type: string
+                pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
+                maxLength: 8
               bootstrap:
                 description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty.'
                 type: object
@@ -770,21 +776,64 @@ spec:
                     description: Start from a backup, with new members and keys.
                     type: object
                     required:
-                    - file
                     - genesisHash
                     properties:
                       claim:
-                        description: PersistentVolumeClaim with the backup. Kubernetes only.
+                        description: PersistentVolumeClaim with the backups. Kubernetes only.
+                        type: string
+                        maxLength: 253
+                        minLength: 1
+                      s3:
+                        description: S3-compatible store with the backups, instead of a claim. Kubernetes
+                          only.
+                        type: object
+                        required:
+                        - url
+                        - secretName
+                        properties:
+                          url:
+                            description: Bucket and prefix, such as s3://backups/demo. The bucket must
+                              exist.
+                            type: string
+                            pattern: ^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$
+                            maxLength: 512
+                          endpoint:
+                            description: 'URL of the store. Absent: Amazon S3.'
+                            type: string
+                            pattern: ^https?://[!-#%-~]+$
+                            maxLength: 512
+                          region:
+                            description: Region of the bucket.
+                            type: string
+                            default: us-east-1
+                            pattern: ^[A-Za-z0-9_-]+$
+                            maxLength: 63
+                          secretName:
+                            description: Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may
+                              also have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the
+                              store's certificate.
+                            type: string
+                            maxLength: 253
+                            minLength: 1
+                      keySecretName:
+                        description: 'Secret whose backup.key is the encryption key, from `dwcp backup
+                          keygen`. Absent: the backups are not encrypted. Kubernetes only.'
                         type: string
                         maxLength: 253
                         minLength: 1
                       file:
-                        description: Path of the backup on the claim's volume or, for local clusters,
-                          on this machine.
+                        description: Path of the backup on the claim's volume, below s3.url or, for local
+                          clusters, on this machine.
                         type: string
                         pattern: ^[A-Za-z0-9_./-]+$
                         maxLength: 512
                         minLength: 1
+                      time:
+                        description: Restore the data as it was at this time, such as 2026-01-01T14:30:00Z.
+                          Without file, all backups are searched. Kubernetes only.
+                        type: string
+                        pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]{1,3})?(Z|[+-][0-9]{2}:[0-9]{2})$
+                        maxLength: 29
                       genesisHash:
                         description: 'Genesis hash of the cluster that was backed up, from its status
                           or from the DWCPBackup: 64 hex digits. Everything else in the backup is checked
@@ -854,9 +903,14 @@ spec:
             - rule: '!has(self.bootstrap) || has(self.bootstrap.adopt) != has(self.bootstrap.backup)'
               message: 'spec.bootstrap must have one field: either adopt, for volumes, or backup'
               reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.claim)'
-              message: 'spec.bootstrap.backup.claim is missing: name the claim with the backup'
-              reason: FieldValueRequired
+            - rule: '!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.claim)
+                != has(self.bootstrap.backup.s3)'
+              message: spec.bootstrap.backup must have either claim, for a volume, or s3
+              reason: FieldValueInvalid
+            - rule: '!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.file)
+                || has(self.bootstrap.backup.time)'
+              message: spec.bootstrap.backup must have file, time or both
+              reason: FieldValueInvalid
             - rule: '!has(self.access) || self.access.all(a, a.client in self.clients)'
               message: 'spec.access names a client that is not in spec.clients: add it there, or use another
                 one'
@@ -1211,6 +1265,11 @@ spec:
                               stay there. A protocol that an administrator forces still wins.
                             type: boolean
                             default: false
+                      logRetention:
+                        description: How much old log each member keeps for incremental backups.
+                        type: string
+                        pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
+                        maxLength: 8
                       restart:
                         description: The value of the annotation dwcp.dev/restart.
                         type: string

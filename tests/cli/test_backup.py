@@ -42,7 +42,7 @@ def pids(data: Path) -> dict[str, int]:
 
 def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
     old, new, third = tmp_path / "old", tmp_path / "new", tmp_path / "third"
-    file = manifest(tmp_path / "first.yaml")
+    file = manifest(tmp_path / "first.yaml", logRetention="128Mi")
     try:
         dwcp("up", "--detach", "-f", file, "--data", old)
         dwcp("put", "--data", old, "key7", "value7")

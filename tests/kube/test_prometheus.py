@@ -84,6 +84,36 @@ def test_an_alert_is_raised_by_its_cause(alert: str, tmp_path: Path) -> None:
     assert rule["annotations"]["summary"]
 
 
+def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) -> None:
+    labels = 'backup_namespace="shop",backup_cluster="demo",backup="nightly"'
+    metric = f"dwcp_operator_backup_deadline_timestamp_seconds{{{labels}}}"
+    query = 'count(ALERTS{alertname="DWCPBackupTooOld",alertstate="firing"}) or vector(0)'
+    cases = {
+        "backups succeed": ("600+60x30", "1x30", 0),
+        "backups fail": ("600x30", "1x30", 1),
+        "the operator is gone": ("600 stale", "1 stale", 1),
+        "the schedule was deleted": ("600 stale", "1x30", 0),
+    }
+    tests = [
+        {
+            "name": name,
+            "interval": "1m",
+            "input_series": [
+                {"series": metric, "values": deadline},
+                {"series": "dwcp_operator_leader", "values": leader},
+            ],
+            "promql_expr_test": [
+                {"expr": query, "eval_time": "20m", "exp_samples": [{"labels": "{}", "value": n}]}
+            ],
+        }
+        for name, (deadline, leader, n) in cases.items()
+    ]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": tests}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 @pytest.fixture
 def server(cluster: Local, tmp_path: Path) -> Iterator[str]:  # noqa: F811
     """A Prometheus that scrapes a cluster of local processes; its address."""

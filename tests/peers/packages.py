@@ -15,7 +15,7 @@ from pathlib import Path
 from peers.build import cache_key
 from sandbox.layout import default_cache
 from sandbox.packages import install
-from sandbox.shell import exclusive, run, step
+from sandbox.shell import SandboxError, exclusive, run, step
 
 HERE = Path(__file__).parent
 INSTALL_TIMEOUT_S = 600.0
@@ -72,6 +72,21 @@ def rust_with(module: str) -> Path:
         run([cargo or "cargo", "build", *options], cwd=source, timeout_s=INSTALL_TIMEOUT_S)
 
     return _ensure(f"rust-{module}", cache_key(module), fill) / "debug"
+
+
+def conda_with(package: str) -> Path:
+    """The directory with the programs of a conda-forge package (NAME=VERSION).
+
+    Raises SandboxError.
+    """
+
+    def fill(place: Path) -> None:
+        if shutil.which("micromamba") is None:
+            raise SandboxError(f"install micromamba: {package} comes from conda-forge")
+        options = ("--yes", "--quiet", "--prefix", place / "env", "--channel", "conda-forge")
+        run(["micromamba", "create", *options, package], timeout_s=INSTALL_TIMEOUT_S)
+
+    return _ensure(f"conda-{package.partition('=')[0]}", package, fill) / "env" / "bin"
 
 
 def _ensure(name: str, wanted: str, fill: Callable[[Path], None]) -> Path:

@@ -31,31 +31,78 @@ spec:
             type: object
             required:
             - cluster
-            - claim
             properties:
+              claim:
+                description: PersistentVolumeClaim with the backups. Kubernetes only.
+                type: string
+                maxLength: 253
+                minLength: 1
+              s3:
+                description: S3-compatible store with the backups, instead of a claim. Kubernetes only.
+                type: object
+                required:
+                - url
+                - secretName
+                properties:
+                  url:
+                    description: Bucket and prefix, such as s3://backups/demo. The bucket must exist.
+                    type: string
+                    pattern: ^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$
+                    maxLength: 512
+                  endpoint:
+                    description: 'URL of the store. Absent: Amazon S3.'
+                    type: string
+                    pattern: ^https?://[!-#%-~]+$
+                    maxLength: 512
+                  region:
+                    description: Region of the bucket.
+                    type: string
+                    default: us-east-1
+                    pattern: ^[A-Za-z0-9_-]+$
+                    maxLength: 63
+                  secretName:
+                    description: Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may also
+                      have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the store's certificate.
+                    type: string
+                    maxLength: 253
+                    minLength: 1
+              keySecretName:
+                description: 'Secret whose backup.key is the encryption key, from `dwcp backup keygen`.
+                  Absent: the backups are not encrypted. Kubernetes only.'
+                type: string
+                maxLength: 253
+                minLength: 1
               cluster:
                 description: Name of the DWCPCluster, in the same namespace.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                 maxLength: 63
                 minLength: 1
-              claim:
-                description: PersistentVolumeClaim for the backups. Other targets are not supported yet.
-                type: string
-                maxLength: 253
-                minLength: 1
               every:
                 description: 'Time between two backups, such as 3600s. Absent: one backup only.'
                 type: string
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
+              incremental:
+                description: Number of incremental backups between two full ones. They archive the log,
+                  so that you can restore to any point in time. Also set spec.logRetention of the cluster.
+                type: integer
+                default: 0
+                maximum: 9000
+                minimum: 0
               keep:
-                description: Number of backups of the cluster to keep on the volume. Older ones are deleted
-                  after each backup.
+                description: Number of full backups to keep, each with its incremental backups. Older
+                  ones are deleted after each backup.
                 type: integer
                 default: 7
                 maximum: 1000
                 minimum: 1
+              keepDays:
+                description: Also keep all backups that are needed to restore the last so many days.
+                type: integer
+                default: 0
+                maximum: 36500
+                minimum: 0
               suspend:
                 description: Pause the backups.
                 type: boolean
@@ -65,7 +112,11 @@ spec:
               message: 'spec.every is not a valid time between backups: use 60s or more'
               fieldPath: .every
               reason: FieldValueInvalid
-            - rule: self.cluster == oldSelf.cluster && self.claim == oldSelf.claim
+            - rule: has(self.claim) != has(self.s3)
+              message: spec must have either claim, for a volume, or s3
+              reason: FieldValueInvalid
+            - rule: self.cluster == oldSelf.cluster && has(self.claim) == has(oldSelf.claim) && (!has(self.claim)
+                || self.claim == oldSelf.claim)
               message: 'spec.cluster and spec.claim cannot be changed: create another DWCPBackup'
               reason: FieldValueForbidden
           status:
@@ -90,7 +141,7 @@ spec:
                 - time
                 properties:
                   file:
-                    description: Path on the volume.
+                    description: Path on the volume, or below s3.url.
                     type: string
                   genesisHash:
                     description: Hash of the cluster's genesis. A restore needs it.

@@ -11,7 +11,7 @@ _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """Everything that the operator counts; labels are enumerations, never names of users."""
+    """Everything that the operator counts. Only the deadline of backups has names as labels."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
@@ -52,6 +52,12 @@ class OperatorMetrics:
         self.backups = Gauge(
             "dwcp_operator_backups",
             "DWCPBackups that the operator manages",
+            registry=self._registry,
+        )
+        self.backup_deadline = Gauge(
+            "dwcp_operator_backup_deadline_timestamp_seconds",
+            "When the last good backup of a scheduled DWCPBackup becomes too old",
+            ["backup_namespace", "backup_cluster", "backup"],
             registry=self._registry,
         )
         self.leads = Gauge(

@@ -17,6 +17,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
+from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.credentials import admin_of
@@ -43,11 +44,20 @@ PERMIT_MS: Final = 900_000
 class BackupReconciler:
     """Reconciles one DWCPBackup. Call `round` repeatedly (dispatcher.Loop)."""
 
-    def __init__(self, writer: Writer, settings: Settings, namespace: str, name: str) -> None:
+    def __init__(
+        self,
+        writer: Writer,
+        settings: Settings,
+        metrics: OperatorMetrics,
+        namespace: str,
+        name: str,
+    ) -> None:
         self._writer = writer
         self._settings = settings
         self._namespace = namespace
         self._name = name
+        self._deadline = metrics.backup_deadline
+        self._labels: tuple[str, str, str] | None = None
 
     def touch(self) -> None:
         """Every round reads everything."""
@@ -59,6 +69,7 @@ class BackupReconciler:
         """
         raw = await self._writer.api.get(BACKUP, self._namespace, self._name)
         if raw is None or "deletionTimestamp" in raw["metadata"]:
+            self._hide_deadline()
             return None
         plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
         try:
@@ -67,10 +78,27 @@ class BackupReconciler:
             first = error.errors(include_url=False)[0]
             await self._say(raw, _status_of(raw), "Unknown", "Unreadable", str(first["msg"]))
             return IDLE_S
+        self._show_deadline(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
         for pod in pods:
             await self._look(raw, pod)
         return LOOK_S if pods else await self._start_when_due(raw, wanted)
+
+    def _show_deadline(self, raw: Object, wanted: DWCPBackup) -> None:
+        """Export when the next backup is overdue: half a period late, plus time for an attempt."""
+        self._hide_deadline()
+        spec, last = wanted.spec, _status_of(raw).last
+        if spec.every_ms is None or spec.suspend:
+            return
+        since = datetime.fromisoformat(last.time if last else raw["metadata"]["creationTimestamp"])
+        self._labels = (self._namespace, spec.cluster, self._name)
+        allowed_s = 1.5 * spec.every_ms / 1000 + build.DEADLINE_S
+        self._deadline.labels(*self._labels).set(since.timestamp() + allowed_s)
+
+    def _hide_deadline(self) -> None:
+        if self._labels is not None:
+            self._deadline.remove(*self._labels)
+            self._labels = None
 
     # --- attempts --------------------------------------------------------------------------------
 
@@ -88,7 +116,10 @@ class BackupReconciler:
                 update={"last": taken, "taken": before.taken + 1, "failures": 0}
             )
             message = f"entry {taken.index}, revision {taken.revision}: {taken.file}"
-            await self._say(raw, _tried(after), "True", "Taken", message)
+            reason = "Taken"
+            if warning := said.get("warning"):
+                reason, message = "TakenWithWarning", f"{message}; {warning}"
+            await self._say(raw, _tried(after), "True", reason, message)
         else:
             why = str(said.get("error") or pod["status"].get("message") or "its Pod says nothing")
             after = before.model_copy(update={"failures": before.failures + 1})
@@ -217,7 +248,7 @@ def _said(pod: Object) -> dict[str, Any]:
 def _taken(said: dict[str, Any]) -> BackupTaken | None:
     try:
         return BackupTaken(
-            file=str(said["file"]).removeprefix("/backup/"),
+            file=str(said["file"]).rpartition("/")[2],
             genesis_hash=str(said["genesis"]),
             epoch=int(said["epoch"]),
             index=int(said["index"]),

@@ -162,7 +162,7 @@ class Operator:
 
     def _backup_reconciler(self, namespace: str, name: str) -> BackupReconciler:
         writer = Writer(self._api, self._elector.require)
-        return BackupReconciler(writer, self._options.settings, namespace, name)
+        return BackupReconciler(writer, self._options.settings, self._metrics, namespace, name)
 
 
 async def run(options: Options) -> int:

@@ -239,7 +239,7 @@ class LocalPlatform:
         if not published:
             self._create_token(name)
         command = member_command(self._layout, self._file, place)
-        command += template.features.arguments(everyone.index(name), len(everyone))
+        command += template.arguments(everyone.index(name), len(everyone))
         if self._layout.token(name).exists():
             command += ["--token-file", str(self._layout.token(name))]
         if self._layout.backup.exists() and name not in self._joining:

@@ -17,17 +17,21 @@ from dwcp_replica.store.records import MemoryRecords
 
 def origin_of(source: BackupSource) -> tuple[Path, Origin]:
     """The backup's absolute path and what it proves. Raises RefusedChangeError."""
-    if source.claim is not None:
+    if source.file is None or any((source.claim, source.s3, source.key_secret_name, source.time)):
         raise RefusedChangeError(
-            "spec.bootstrap.backup.claim is a volume on Kubernetes: leave it out, and name a file "
-            "of this machine"
+            "claim, s3, keySecretName and time of spec.bootstrap.backup are for Kubernetes: write "
+            "the backup to a file with `dwcp backup export`, and name only that file"
         )
     path = Path(source.file).absolute()
     try:
         found = read_backup(path, MemoryRecords()).origin
     except OSError as error:
         raise RefusedChangeError(f"{path} cannot be read: {error.strerror}") from None
-    except (BackupFaultError, BackupDamagedError) as error:
+    except BackupDamagedError as error:
+        raise RefusedChangeError(
+            f"{path} does not hold: {error}. If it is encrypted, use `dwcp backup export` first"
+        ) from None
+    except BackupFaultError as error:
         raise RefusedChangeError(f"{path} does not hold: {error}") from None
     assert found is not None, "a whole backup was read"
     if found.genesis.hex() != source.genesis_hash:

@@ -1,14 +1,15 @@
-"""The custom resource DWCPBackup as pydantic models: backups of one cluster onto a volume."""
+"""The custom resource DWCPBackup as pydantic models: backups of one cluster."""
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
+from dwcp_operator.resource.backup_store import ONE_STORE, BackupStore
 from dwcp_operator.resource.cluster import Metadata
-from dwcp_operator.resource.fields import DURATION, Label, Model, Time, checked
+from dwcp_operator.resource.fields import DURATION, Label, Model, Time, checked, refuse
 
 KIND: Final = "DWCPBackup"
 PLURAL: Final = "dwcpbackups"
@@ -16,20 +17,29 @@ SINGULAR: Final = "dwcpbackup"
 SHORT_NAMES: Final = ("dwcpb",)
 
 
-class BackupSpec(Model):
+class BackupSpec(BackupStore):
     """What is to be backed up, where to, and how often."""
 
     cluster: Label
     """Name of the DWCPCluster, in the same namespace."""
-    claim: Annotated[str, Field(min_length=1, max_length=253)]
-    """PersistentVolumeClaim for the backups. Other targets are not supported yet."""
     every: Annotated[str, DURATION, checked(rules.backup_period_problem)] | None = None
     """Time between two backups, such as 3600s. Absent: one backup only."""
+    incremental: Annotated[int, Field(ge=0, le=9000)] = 0
+    """Number of incremental backups between two full ones. They archive the log, so that you can
+    restore to any point in time. Also set spec.logRetention of the cluster."""
     keep: Annotated[int, Field(ge=1, le=1000)] = 7
-    """Number of backups of the cluster to keep on the volume. Older ones are deleted after each
-    backup."""
+    """Number of full backups to keep, each with its incremental backups. Older ones are deleted
+    after each backup."""
+    keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
+    """Also keep all backups that are needed to restore the last so many days."""
     suspend: bool = False
     """Pause the backups."""
+
+    @model_validator(mode="after")
+    def _has_one_store(self) -> Self:
+        if (self.claim is None) == (self.s3 is None):
+            refuse(ONE_STORE)
+        return self
 
     @property
     def every_ms(self) -> int | None:
@@ -58,7 +68,7 @@ class BackupTaken(Model):
     """The newest backup; it was checked from the genesis to its last entry."""
 
     file: str
-    """Path on the volume."""
+    """Path on the volume, or below s3.url."""
     genesis_hash: str
     """Hash of the cluster's genesis. A restore needs it."""
     epoch: int

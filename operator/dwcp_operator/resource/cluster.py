@@ -28,6 +28,7 @@ from dwcp_operator.resource.access import (
     access_problem,
     gateway_problem,
 )
+from dwcp_operator.resource.backup_store import FILE_OR_TIME, INSTANT_PATTERN, BackupStore
 from dwcp_operator.resource.documents import Documents
 from dwcp_operator.resource.features import Features
 from dwcp_operator.resource.fields import (
@@ -35,6 +36,7 @@ from dwcp_operator.resource.fields import (
     EMPTY,
     Label,
     Model,
+    Size,
     Time,
     Unique,
     checked,
@@ -75,11 +77,7 @@ def _replicas(value: int, info: ValidationInfo) -> int:
 class Storage(Model):
     """The volume of each member."""
 
-    size: Annotated[
-        str,
-        Field(json_schema_extra={"pattern": rules.SIZE_PATTERN, "maxLength": 8}),
-        checked(rules.size_problem),
-    ] = "1Gi"
+    size: Size = "1Gi"
     """Size of each member's volume. You can increase it if the StorageClass allows that. If the
     increase is refused, you can set the old size again. Local clusters ignore it."""
     storage_class_name: Label | None = None
@@ -112,23 +110,34 @@ class Adopt(Model):
     the cluster is scaled once these members are back."""
 
 
-class BackupSource(Model):
+class BackupSource(BackupStore):
     """A backup that another cluster's members have signed for."""
 
-    claim: Annotated[str, Field(min_length=1, max_length=253)] | None = None
-    """PersistentVolumeClaim with the backup. Kubernetes only."""
-    file: Annotated[
-        str,
-        Field(min_length=1, max_length=512, json_schema_extra={"pattern": rules.FILE_PATTERN}),
-        checked(rules.file_problem),
-    ]
-    """Path of the backup on the claim's volume or, for local clusters, on this machine."""
+    file: (
+        Annotated[
+            str,
+            Field(min_length=1, max_length=512, json_schema_extra={"pattern": rules.FILE_PATTERN}),
+            checked(rules.file_problem),
+        ]
+        | None
+    ) = None
+    """Path of the backup on the claim's volume, below s3.url or, for local clusters, on this
+    machine."""
+    time: Annotated[str, Field(max_length=29, pattern=INSTANT_PATTERN)] | None = None
+    """Restore the data as it was at this time, such as 2026-01-01T14:30:00Z. Without file, all
+    backups are searched. Kubernetes only."""
     genesis_hash: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
     """Genesis hash of the cluster that was backed up, from its status or from the DWCPBackup: 64
     hex digits. Everything else in the backup is checked against it."""
     accepted_loss: Annotated[str, Field(max_length=1024)] = ""
     """If the old cluster has lost its quorum for good: what may be lost, in your words. The new
     cluster's genesis records this text."""
+
+    @model_validator(mode="after")
+    def _names_a_backup(self) -> Self:
+        if self.file is None and self.time is None:
+            refuse(FILE_OR_TIME)
+        return self
 
 
 class Bootstrap(Model):
@@ -215,6 +224,9 @@ class ClusterSpec(Model):
     Local clusters always do this."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
+    log_retention: Size | None = None
+    """How much old log each member keeps on its volume for incremental backups, such as 256Mi.
+    Absent: none. A change restarts members one at a time."""
     bootstrap: Bootstrap | None = None
     """Where the data of a new cluster comes from. Absent: the cluster starts empty."""
 
@@ -492,5 +504,6 @@ class DWCPCluster(Model):
             resources=self.spec.resources,
             placement=self.spec.placement,
             features=self.spec.features,
+            log_retention=self.spec.log_retention,
             restart=self.metadata.annotations.get(RESTART_ANNOTATION),
         )

@@ -15,7 +15,7 @@ from typing import Any, Final
 import yaml
 from pydantic import BaseModel
 
-from dwcp_operator.resource import access, backups, rules
+from dwcp_operator.resource import access, backup_store, backups, rules
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
@@ -141,10 +141,11 @@ def backup_schema() -> Schema:
     root = _root(DWCPBackup)
     period = f"duration(self.every) >= duration('{rules.BACKUP_PERIOD_MS_MIN}ms')"
     short = "spec.every is not a valid time between backups: use 60s or more"
-    same = "self.cluster == oldSelf.cluster && self.claim == oldSelf.claim"
+    same = f"self.cluster == oldSelf.cluster && {_unchanged(('claim',))}"
     fixed = "spec.cluster and spec.claim cannot be changed: create another DWCPBackup"
     root["properties"]["spec"]["x-kubernetes-validations"] = [
         _rule(f"!has(self.every) || {period}", short, ".every"),
+        _rule("has(self.claim) != has(self.s3)", f"spec {backup_store.ONE_STORE}"),
         _rule(same, fixed, reason="FieldValueForbidden"),
     ]
     return root
@@ -321,10 +322,15 @@ def _bootstrap_rules() -> Iterator[Schema]:
         "!has(self.bootstrap) || has(self.bootstrap.adopt) != has(self.bootstrap.backup)",
         f"spec.bootstrap {rules.ONE_BOOTSTRAP}",
     )
+    source = "self.bootstrap.backup"
+    absent = f"!has(self.bootstrap) || !has({source})"
     yield _rule(
-        "!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.claim)",
-        "spec.bootstrap.backup.claim is missing: name the claim with the backup",
-        reason="FieldValueRequired",
+        f"{absent} || has({source}.claim) != has({source}.s3)",
+        f"spec.bootstrap.backup {backup_store.ONE_STORE}",
+    )
+    yield _rule(
+        f"{absent} || has({source}.file) || has({source}.time)",
+        f"spec.bootstrap.backup {backup_store.FILE_OR_TIME}",
     )
 
 

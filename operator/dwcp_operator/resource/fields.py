@@ -69,6 +69,11 @@ Quantity = Annotated[
     ),
     checked(rules.quantity_problem),
 ]
+Size = Annotated[
+    str,
+    Field(json_schema_extra={"pattern": rules.SIZE_PATTERN, "maxLength": 8}),
+    checked(rules.size_problem),
+]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Unique = AfterValidator(_unique)
 DURATION: Final = Field(json_schema_extra={"pattern": rules.DURATION_PATTERN, "maxLength": 8})

@@ -17,6 +17,7 @@ from dwcp_operator.resource.fields import (
     Label,
     Model,
     Quantity,
+    Size,
     Unique,
     checked,
     refuse,
@@ -150,8 +151,17 @@ class PodTemplate(Model):
     """Where members run. Kubernetes only."""
     features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)
     """Parts of mode detection, each for a percentage of the members."""
+    log_retention: Size | None = None
+    """How much old log each member keeps for incremental backups."""
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
+
+    def arguments(self, place: int, n: int) -> list[str]:
+        """Options for the command line of the member in this place, from 0, of n."""
+        words = self.features.arguments(place, n)
+        if self.log_retention is not None:
+            words += ["--log-retention-bytes", str(rules.size_bytes(self.log_retention))]
+        return words
 
     @cached_property
     def revision(self) -> str:

@@ -11,6 +11,7 @@ import pytest
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
+from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.objects import secrets as build
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -32,14 +33,22 @@ def backup(**spec: Any) -> dict[str, Any]:
     return {
         "apiVersion": "dwcp.dev/v1alpha1",
         "kind": "DWCPBackup",
-        "metadata": {"name": "nightly", "namespace": "shop", "uid": "u1", "generation": 1},
+        "metadata": {
+            "name": "nightly",
+            "namespace": "shop",
+            "uid": "u1",
+            "generation": 1,
+            "creationTimestamp": "1970-01-01T00:00:00Z",
+        },
         "spec": {"cluster": "demo", "claim": "backups", **spec},
     }
 
 
-def loop(api: Any) -> BackupReconciler:
+def loop(api: Any, metrics: OperatorMetrics | None = None) -> BackupReconciler:
     writer = Writer(api, lambda: None)
-    return BackupReconciler(writer, Settings(PodSettings("dwcp:1")), "shop", "nightly")
+    return BackupReconciler(
+        writer, Settings(PodSettings("dwcp:1")), metrics or OperatorMetrics(), "shop", "nightly"
+    )
 
 
 def begun(server: ApiServer) -> None:
@@ -170,3 +179,30 @@ async def test_a_pod_that_never_begins_is_given_up() -> None:
         await work.round()
         assert "claim not found" in status(server)["conditions"][0]["message"]
         assert not server.names("pods")
+
+
+@in_loop
+async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:
+    metrics = OperatorMetrics()
+
+    async def deadlines() -> list[float]:
+        await work.round()
+        await work.round()
+        return [s.value for family in metrics.backup_deadline.collect() for s in family.samples]
+
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(every="3600s"))
+        work = loop(api, metrics)
+        assert await deadlines() == [6000]
+        end(server, "Failed", "")
+        assert await deadlines() == [6000]
+        status(server)["triedAt"] = "2026-01-01T00:00:00Z"
+        await work.round()
+        said = {**TAKEN, "file": "s3://backups/demo/demo-1.dwcpbackup", "warning": "a gap"}
+        end(server, "Succeeded", json.dumps(said))
+        assert await deadlines() == [pytest.approx(time.time() + 6000, abs=60)]
+        assert status(server)["last"]["file"] == "demo-1.dwcpbackup"
+        assert status(server)["conditions"][0]["reason"] == "TakenWithWarning"
+        del server.objects["dwcpbackups", "shop", "nightly"]
+        assert await deadlines() == []

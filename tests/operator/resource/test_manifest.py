@@ -65,7 +65,7 @@ SPEC_PROBLEMS = {
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
     "features, storage, image, resources, placement, upgrade, monitoring, replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
-    "bootstrap",
+    "logRetention, bootstrap",
     "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",
     "access: [{client: default, read: [a]}]": f"spec.access {access.NO_ADMIN}",
     "access: [{client: default}, {client: default}]": f"spec.access {access.TWICE}",

@@ -9,6 +9,7 @@ from typing import Any, Final
 from dwcp_operator.kube.objects.names import MANAGER, SERVE_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import USER, PodSettings
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
+from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup
 from dwcp_operator.resource.cluster import API_VERSION
 
@@ -18,6 +19,8 @@ DEADLINE_S: Final = 600
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
+_KEY: Final = "/etc/dwcp-key"
+_SCRATCH: Final = "/scratch"
 _RESULT: Final = "/dev/termination-log"
 _REQUESTS: Final = {"cpu": "50m", "memory": "128Mi"}
 
@@ -68,26 +71,26 @@ def permit(attempt: Attempt, signed: bytes) -> Object:
 
 
 def backup_pod(attempt: Attempt, client_secret: str, settings: PodSettings) -> Object:
-    """The Pod that writes one backup to the volume, and describes it when it exits."""
+    """The Pod that writes one backup, and describes it when it exits."""
     spec = attempt.backup.spec
     arguments = [
-        *("backup", "create", "--data", _CLIENT, "--to", _VOLUME, "--keep", str(spec.keep)),
+        *("backup", "create", "--data", _CLIENT, "--to", _location(spec), "--keep", str(spec.keep)),
+        *("--keep-days", str(spec.keep_days), "--incremental", str(spec.incremental)),
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
     # ca.crt exists only if spec.tls names a Secret, and epochs only after the first one
     genesis = {"secretName": client_secret, "items": items, "optional": True}
     volumes: list[Object] = [
-        {"name": "backup", "persistentVolumeClaim": {"claimName": spec.claim}},
         {"name": "genesis", "secret": genesis},
         {"name": "permit", "secret": {"secretName": attempt.name, "defaultMode": 0o440}},
     ]
     mounts = [
-        {"name": "backup", "mountPath": _VOLUME},
         {"name": "genesis", "mountPath": _CLIENT, "readOnly": True},
         {"name": "permit", "mountPath": _PERMIT, "readOnly": True},
     ]
     body = _pod(attempt.metadata(), arguments, volumes, mounts, settings)
+    _add_store(body, spec, read_only=False)
     body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_S}
     return body
 
@@ -97,16 +100,16 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     source = subject.cluster.spec.restore
     assert source is not None, "a cluster that begins from a backup"
     arguments = [
-        *("backup", "serve", f"{_VOLUME}/{source.file.lstrip('/')}"),
+        *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),
         *("--genesis", source.genesis_hash, "--listen", f"0.0.0.0:{SERVE_PORT}"),
     ]
-    claim = {"claimName": source.claim, "readOnly": True}
-    volumes: list[Object] = [{"name": "backup", "persistentVolumeClaim": claim}]
-    mounts = [{"name": "backup", "mountPath": _VOLUME, "readOnly": True}]
+    if source.time is not None:
+        arguments += ["--at", source.time]
     metadata = subject.metadata(subject.restore_name)
     # not the members' label: this Pod must not count as a member
     metadata["labels"] = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
-    body = _pod(metadata, arguments, volumes, mounts, settings)
+    body = _pod(metadata, arguments, [], [], settings)
+    _add_store(body, source, read_only=True)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["readinessProbe"] = {
@@ -128,6 +131,48 @@ def restore_service(subject: Subject) -> Object:
             "ports": [{"name": "serve", "port": SERVE_PORT, "targetPort": "serve"}],
         },
     }
+
+
+def _location(store: BackupStore) -> str:
+    return _VOLUME if store.s3 is None else store.s3.url.rstrip("/")
+
+
+def _add_store(pod: Object, store: BackupStore, *, read_only: bool) -> None:
+    """Give a Pod access to the backups, their key, and room for temporary files."""
+    (container,) = pod["spec"]["containers"]
+
+    def mount(name: str, path: str, volume: Object, *, read_only: bool) -> None:
+        pod["spec"]["volumes"].append({"name": name, **volume})
+        container["volumeMounts"].append({"name": name, "mountPath": path, "readOnly": read_only})
+
+    mount("scratch", _SCRATCH, {"emptyDir": {}}, read_only=False)
+    container["env"] = [{"name": "TMPDIR", "value": _SCRATCH}]
+    if store.s3 is None:
+        claim = {"claimName": store.claim, "readOnly": read_only}
+        mount("backup", _VOLUME, {"persistentVolumeClaim": claim}, read_only=read_only)
+    else:
+        container["env"] += _s3_environment(store.s3)
+    if store.key_secret_name is not None:
+        items = [{"key": "backup.key", "path": "backup.key"}]
+        secret = {"secretName": store.key_secret_name, "items": items, "defaultMode": 0o440}
+        mount("key", _KEY, {"secret": secret}, read_only=True)
+        container["args"] += ["--key-file", f"{_KEY}/backup.key"]
+
+
+def _s3_environment(s3: S3) -> list[Object]:
+    """Only these keys of the Secret are used: other variables could change what the Pod runs."""
+    found: list[Object] = [{"name": "AWS_REGION", "value": s3.region}]
+    if s3.endpoint is not None:
+        found.append({"name": "AWS_ENDPOINT_URL", "value": s3.endpoint})
+    for name, key, optional in (
+        ("AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID", False),
+        ("AWS_SECRET_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY", False),
+        ("AWS_SESSION_TOKEN", "AWS_SESSION_TOKEN", True),
+        ("DWCP_S3_CA", "ca.crt", True),
+    ):
+        reference = {"name": s3.secret_name, "key": key, "optional": optional}
+        found.append({"name": name, "valueFrom": {"secretKeyRef": reference}})
+    return found
 
 
 def _pod(

@@ -79,14 +79,17 @@ def _endpoint(subject: Subject) -> Object:
 
 
 def prometheus_rule(subject: Subject) -> Object:
-    """Alerts; they ask the members directly, so that they work while no operator runs."""
+    """Alerts. They also work while no operator runs."""
     return {
         "apiVersion": API_VERSION,
         "kind": "PrometheusRule",
         "metadata": subject.metadata(subject.name),
         "spec": {
             "groups": [
-                {"name": f"dwcp.{subject.namespace}.{subject.name}", "rules": [*_alerts(subject)]}
+                {
+                    "name": f"dwcp.{subject.namespace}.{subject.name}",
+                    "rules": [*_alerts(subject), _backup_alert(subject)],
+                }
             ]
         },
     }
@@ -159,6 +162,21 @@ def _alerts(subject: Subject) -> Iterator[Object]:
         "0m",
         "warning",
         f"{where} has changed its leader more than 10 times in 15 minutes.",
+    )
+
+
+def _backup_alert(subject: Subject) -> Object:
+    """Without an operator there are no backups and no metric, so its last value counts."""
+    labels = f'backup_namespace="{subject.namespace}",backup_cluster="{subject.name}"'
+    deadline = f"dwcp_operator_backup_deadline_timestamp_seconds{{{labels}}}"
+    remembered = f"last_over_time({deadline}[30d]) unless on () dwcp_operator_leader == 1"
+    return _alert(
+        "DWCPBackupTooOld",
+        f"max by (backup) ({deadline} or ({remembered})) < time()",
+        "5m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: the last good backup of "
+        "{{ $labels.backup }} is too old.",
     )
 
 

@@ -105,7 +105,7 @@ def _container(
         "command": ["python", "-m", "dwcp_replica"],
         "args": [
             *_arguments(subject, member, with_token=with_token),
-            *template.features.arguments(*_place(subject, member)),
+            *template.arguments(*_place(subject, member)),
         ],
         # A volume that cannot be used is shown in the status; restarting would not help it.
         "env": [{"name": "DWCP_STAY_ON_REFUSAL", "value": "1"}],

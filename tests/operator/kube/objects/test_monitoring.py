@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.objects import monitoring
 from dwcp_operator.plan.quorum import quorum
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -43,11 +44,13 @@ def test_every_metric_asked_for_is_served() -> None:
     asked = [rule["expr"] for rule in alerts().values()] + queries()
     words = {word for text in asked for word in _WORDS.findall(text)}
     assert len(words) > 10
-    assert words <= served()
+    assert words <= served() | set(_WORDS.findall(OperatorMetrics().render().decode()))
 
 
 def test_every_query_is_about_this_cluster() -> None:
-    for text in [rule["expr"] for rule in alerts().values()] + queries():
+    rules = alerts()
+    assert 'backup_namespace="shop",backup_cluster="demo"' in rules.pop("DWCPBackupTooOld")["expr"]
+    for text in [rule["expr"] for rule in rules.values()] + queries():
         assert 'namespace="shop",pod=~"demo-[0-9]+"' in text
         assert text.count("{") == text.count("}") > 0
 

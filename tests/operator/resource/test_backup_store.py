@@ -1,0 +1,46 @@
+"""Where backups are stored: the models and the API server's rules agree."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import celpy
+import pytest
+from pydantic import ValidationError
+
+from dwcp_operator.resource import crds
+from dwcp_operator.resource.backups import BackupSpec
+from kube.subjects import subject
+
+S3 = {"s3": {"url": "s3://backups/demo", "secretName": "s3"}}
+CLAIM = {"claim": "backups"}
+
+
+def allows(schema: dict[str, Any], word: str, spec: dict[str, Any]) -> bool:
+    """Evaluate those rules of the spec that contain this word."""
+    rules = [rule["rule"] for rule in schema["properties"]["spec"]["x-kubernetes-validations"]]
+    cel, values = celpy.Environment(), dict.fromkeys(("self", "oldSelf"), celpy.json_to_cel(spec))
+    return all(cel.program(cel.compile(rule)).evaluate(values) for rule in rules if word in rule)
+
+
+@pytest.mark.slow
+def test_exactly_one_store_is_named() -> None:
+    backups, clusters = crds.backup_schema(), crds.schema()
+    for store in (S3, CLAIM, {}, S3 | CLAIM):
+        spec, is_valid = {"cluster": "demo", **store}, len(store) == 1
+        assert allows(backups, "claim", spec) == is_valid
+        for what in ({"file": "a"}, {"time": "2026-01-01T00:00:00Z"}, {}):
+            source = {"bootstrap": {"backup": store | what}}
+            assert allows(clusters, "bootstrap.backup", source) == (is_valid and bool(what))
+        if is_valid:
+            BackupSpec.model_validate(spec)
+        else:
+            with pytest.raises(ValidationError, match="either claim"):
+                BackupSpec.model_validate(spec)
+
+
+def test_log_retention_restarts_members_with_the_option() -> None:
+    without, retaining = subject().cluster.template, subject(logRetention="1Mi").cluster.template
+    assert without.arguments(0, 4) == []
+    assert retaining.arguments(0, 4) == ["--log-retention-bytes", "1048576"]
+    assert retaining.revision != without.revision
