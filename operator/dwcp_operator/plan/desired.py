@@ -12,7 +12,7 @@ from enum import StrEnum
 
 from dwcp_operator.plan.observation import Desired, MemberObserved, Rolling
 from dwcp_operator.plan.window import Opening, opens_in_ms
-from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, ClusterStatus, DWCPCluster
 from dwcp_operator.resource.pods import DAYS, PodTemplate, Window
 from dwcp_operator.resource.rules import size_bytes
 
@@ -72,6 +72,7 @@ def desired(
         replace_after_ms=cluster.spec.replace_after_ms,
         storage_class=cluster.spec.storage.storage_class_name,
         removals=cluster.removals,
+        hand_over=cluster.metadata.annotations.get(HAND_OVER_ANNOTATION),
     )
 
 
@@ -93,13 +94,14 @@ class RollReason(StrEnum):
     REQUESTED = "RestartRequested"
     ROLLED_BACK = "RolledBack"
     VOLUME_GROWN = "VolumeGrown"
+    HAND_OVER = "HandOverRequested"
     CHANGED = "SpecChanged"
 
 
 def roll_reason(out: Rollout, member: MemberObserved) -> RollReason:
     """Why this member is restarted: the first difference from what all last ran together."""
     if member.revision == out.template.revision:
-        return RollReason.VOLUME_GROWN
+        return RollReason.VOLUME_GROWN if member.needs_restart else RollReason.HAND_OVER
     if out.failed is not None:
         return RollReason.ROLLED_BACK
     old, new = out.stable, out.template

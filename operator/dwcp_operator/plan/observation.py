@@ -69,6 +69,7 @@ class Desired:
     - `replace_after_ms`: replace a member that has been failing for this long; 0 for never.
     - `storage_class`: a member whose volume has a different class is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
+    - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the inputs that decide which mode runs.
     """
@@ -88,6 +89,7 @@ class Desired:
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     mode: ModeRule = ModeRule()
+    hand_over: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

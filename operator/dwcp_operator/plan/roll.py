@@ -6,6 +6,9 @@ primary comes last and hands over, so that the lead moves only once. The next me
 last one is back: it votes, has caught up, and has been ready for a while, since clients may
 remember its old address for this long. If a member does not come back in time, the restarts stop
 there.
+
+A leader that is asked to hand over is restarted under the same rules. The request names a view, so
+it ends with that view and is never carried out twice.
 """
 
 from __future__ import annotations
@@ -50,6 +53,11 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     elif outdated:
         good = good_members(desired.members, reports, agreed)
         yield _next(desired, outdated, agreed, good, _young(desired, others))
+    elif desired.hand_over == f"{agreed.epoch}/{agreed.view}" and len(members) > 1:
+        good = good_members(desired.members, reports, agreed)
+        if leader := tuple(m for m in members if m.name == agreed.primary and m.name in good):
+            rest = tuple(m for m in members if m.name in good and m not in leader)
+            yield _next(desired, leader, agreed, good, _young(desired, rest))
 
 
 def _next(

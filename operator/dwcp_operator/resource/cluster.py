@@ -50,6 +50,7 @@ PAUSED_ANNOTATION: Final = "dwcp.dev/paused"
 RESTART_ANNOTATION: Final = "dwcp.dev/restart"
 ROTATE_KEYS_ANNOTATION: Final = "dwcp.dev/rotate-keys"
 REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
+HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
 PLURAL: Final = "dwcpclusters"
 SINGULAR: Final = "dwcpcluster"
 SHORT_NAMES: Final = ("dwcp",)

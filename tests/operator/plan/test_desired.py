@@ -169,7 +169,9 @@ def test_reasons(change: dict[str, Any], annotations: dict[str, str], reason: Ro
     out = rollout(cluster(annotations, **change), story.status)
     old = MemberObserved(name="demo-0", revision=good)
     assert roll_reason(out, old) is reason
-    assert roll_reason(out, replace(old, revision=out.template.revision)) is RollReason.VOLUME_GROWN
+    current = replace(old, revision=out.template.revision)
+    assert roll_reason(out, replace(current, needs_restart=True)) is RollReason.VOLUME_GROWN
+    assert roll_reason(out, current) is RollReason.HAND_OVER
     assert roll_reason(replace(out, failed="x"), old) is RollReason.ROLLED_BACK
     assert roll_reason(replace(out, stable=None), old) is RollReason.CHANGED
 

@@ -355,3 +355,12 @@ def test_before_the_genesis_what_was_wrong_is_made_anew_at_once() -> None:
     )
     steps = plan(desired(), Observed(keys=True, members=waiting))
     assert [s.member for s in steps if isinstance(s, RollMember)] == list(names())
+
+
+def test_a_leader_hands_over_once_and_only_if_the_others_have_a_quorum() -> None:
+    asked, well = replace(desired(), hand_over="0/0"), Member(revision=NEW)
+    assert plan(asked, World((well,) * N).observe()) == (RollMember("demo-0"),)
+    assert plan(asked, World((well,) * N, view=1).observe()) == ()
+    short = plan(asked, World((well, well, well, replace(well, voting=False))).observe())
+    assert WaitFor(WaitReason.QUORUM, ("demo-0",)) in short
+    assert all(isinstance(step, WaitFor) for step in short)
