@@ -13,6 +13,7 @@ import pytest
 
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.departures import Why
+from dwcp_operator.plan.forecast import Forecast, forecast
 from dwcp_operator.plan.observation import (
     Desired,
     EvidenceSeen,
@@ -355,3 +356,28 @@ def test_a_remembered_membership_changes_nothing() -> None:
         world.observed(), membership=Membership(3, NAMES, frozenset(NAMES), is_current=False)
     )
     assert plan(world.desired(), remembered) == ()
+
+
+@pytest.mark.parametrize("start", STARTS)
+def test_the_forecast_names_the_steps_that_follow(start: str) -> None:
+    world, taken = STARTS[start], []
+    expected = forecast(world.desired(), world.observed())
+    while not world.is_done:
+        world = world.noted()
+        for step in plan(world.desired(), world.observed()):
+            world = world.acted(step)
+            taken.append(step)
+    kinds = (CreateVolume, InviteMember, OrderMembers)
+    assert [s for s in expected.steps if isinstance(s, kinds)] == [
+        s for s in taken if isinstance(s, kinds)
+    ]
+    assert {s for s in taken if isinstance(s, RemoveMember)} <= {*expected.steps}
+    assert not expected.remaining
+
+
+def test_the_forecast_promises_nothing_without_a_quorum_or_while_paused() -> None:
+    world = World(7, gone=frozenset(NAMES[:2]))
+    waits = Forecast((), (WaitFor(WaitReason.QUORUM, ()),))
+    assert forecast(world.desired(), world.observed()) == waits
+    paused = replace(World(7).desired(), paused=True)
+    assert forecast(paused, World(7).observed()) == Forecast((), (WaitFor(WaitReason.PAUSED, ()),))
