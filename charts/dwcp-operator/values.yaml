@@ -30,3 +30,14 @@ priorityClassName: ""
 
 # Create a PodMonitor, so that the Prometheus operator scrapes the operator's metrics.
 podMonitor: false
+
+# A web console for all clusters. Users sign in with their Kubernetes tokens.
+console:
+  enabled: false
+  # A Secret with tls.crt and tls.key. With it, the console gets a Service. Without it, the console
+  # can be reached only through `kubectl port-forward`.
+  tlsSecret: ""
+  resources:
+    requests:
+      cpu: 20m
+      memory: 160Mi

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -16,6 +17,7 @@ import click
 
 if TYPE_CHECKING:
     from dwcp.certificates import TlsFiles
+    from dwcp.console.actions import Actions
     from dwcp.console.monitor import Status
     from dwcp.wire.chain import Evidence
     from dwcp.wire.records import EpochRecord
@@ -54,6 +56,7 @@ class Options:
     tls: TlsFiles | None
     probes: tuple[str, int] | None
     users: Path | None
+    actions: bool
     worker: int | None = None
     """This process's number, if several share the port."""
 
@@ -117,6 +120,11 @@ class Options:
     show_default=True,
     help="Processes that share the port. Add one if the gateway uses a whole core.",
 )
+@click.option(
+    "--actions",
+    is_flag=True,
+    help="Let administrators change and back up a local cluster in the web console.",
+)
 def gateway(
     data_dir: Path,
     listen: tuple[str, int],
@@ -128,13 +136,16 @@ def gateway(
     probes: tuple[str, int] | None,
     users: Path | None,
     workers: int,
+    actions: bool,
 ) -> None:
     """Serve etcd's v3 API, gRPC and JSON on one port.
 
     Every answer is checked: enough replicas have signed it.
     """
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
-    options = Options(data_dir, listen, advertise, int(timeout_s * 1000), files, probes, users)
+    options = Options(
+        data_dir, listen, advertise, int(timeout_s * 1000), files, probes, users, actions
+    )
     try:
         if workers == 1:
             _run(options)
@@ -223,6 +234,7 @@ async def _serve(options: Options) -> None:
     from aiohttp import web
 
     from dwcp.console.server import Console
+    from dwcp.console.site import GatewaySite
     from dwcp.garbage_collection import collect_rarely
     from dwcp.gateway.backends import open_backends
     from dwcp.gateway.health import probes_runner
@@ -240,7 +252,8 @@ async def _serve(options: Options) -> None:
         backends = await open_backends(stack, options.data_dir, options.timeout_ms, options.users)
         metrics = GatewayMetrics()
         rpc = RpcServer(backends, metrics)
-        console = Console(backends, _judge, _status_in(options.data_dir))
+        actions = partial(_local_actions, options.data_dir) if options.actions else None
+        console = Console(GatewaySite(backends, _status_in(options.data_dir), actions), judge)
         runner = Gateway(backends, metrics, console).runner()
         port = await stack.enter_async_context(
             open_port(runner, rpc, *options.listen, options.tls, shared=options.worker is not None)
@@ -261,7 +274,14 @@ async def _serve(options: Options) -> None:
         await stop.wait()
 
 
-def _judge(genesis: EpochRecord, record: EpochRecord, proof: Evidence) -> int | None:
+def _local_actions(data_dir: Path) -> Actions:
+    """Imports the planner on first use, because most gateways never need it."""
+    from dwcp_operator.local.actions import LocalActions
+
+    return LocalActions(data_dir)
+
+
+def judge(genesis: EpochRecord, record: EpochRecord, proof: Evidence) -> int | None:
     """Which member a proof convicts; the engine knows what no honest member signs."""
     from dwcp.identity import Ed25519Verifier
     from dwcp.wire.records import scope_of

@@ -44,6 +44,7 @@ COMMANDS: Final = {
     "gateway-user": Lazy(
         "dwcp_cli.gateway", "gateway_user", "Add a user to the gateway's user file."
     ),
+    "console": Lazy("dwcp_cli.console", "console", "Serve the web console on Kubernetes."),
     "migrate": Lazy("dwcp_cli.migrate.command", "migrate", "Move from etcd to DWCP."),
     "admin": Lazy(
         "dwcp_cli.admin", "admin", "Replace members, force a mode, and other rare changes."

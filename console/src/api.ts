@@ -1,8 +1,15 @@
-// Calls to the gateway, and hooks that keep their answers.
+// Calls to the server, and hooks that keep their answers.
 
 import { useCallback, useEffect, useRef, useState } from "preact/hooks";
 
 const RETRY_MS = 1500;
+
+/** On Kubernetes: the chosen cluster, as namespace/name. */
+export const CLUSTER = new URLSearchParams(window.location.search).get("cluster");
+
+function address(path: string): string {
+  return CLUSTER ? `api/${path}${path.includes("?") ? "&" : "?"}cluster=${encodeURIComponent(CLUSTER)}` : `api/${path}`;
+}
 
 export class Problem extends Error {
   constructor(readonly status: number, message: string) {
@@ -22,9 +29,9 @@ export async function call<T>(path: string, body?: unknown): Promise<T> {
         };
   let response: Response;
   try {
-    response = await fetch(`api/${path}`, init);
+    response = await fetch(address(path), init);
   } catch {
-    throw new Problem(0, "The gateway doesn’t answer.");
+    throw new Problem(0, "The server doesn’t answer.");
   }
   const answer = await response.json().catch(() => ({}));
   if (!response.ok) {
@@ -77,8 +84,21 @@ export function useLatest<T>(path: string): Loaded<T> {
   return { ...found, value: found.problem === null ? kept.current : null };
 }
 
+/** Why the server refuses a stream, which EventSource doesn't tell. Null if it doesn't refuse. */
+async function refusal(path: string): Promise<string | null> {
+  try {
+    const response = await fetch(address(path));
+    if (response.status === 401) window.dispatchEvent(new Event("signed-out"));
+    if (!response.ok) return sentence((await response.json()).error);
+    await response.body?.cancel();
+  } catch {
+    // The stream tries again.
+  }
+  return null;
+}
+
 /**
- * Follow server-sent events. Returns whether the stream is open, and what ended it for good.
+ * Follow server-sent events. Returns whether the stream is open, and why it was ended or refused.
  *
  * Browsers open only six connections to a server, for all tabs together. So hidden tabs close theirs.
  */
@@ -91,16 +111,18 @@ export function useStream<T>(path: string | null, take: (item: T) => void) {
     if (path === null) return;
     let source: EventSource | undefined;
     let timer = 0;
+    let current = true;
     const connect = () => {
       if (document.hidden) return;
-      source = new EventSource(`api/${path}`);
-      source.onopen = () => setOpen(true);
+      source = new EventSource(address(path));
+      source.onopen = () => (setOpen(true), setProblem(null));
       source.onmessage = (event) => latest.current(JSON.parse(event.data));
       source.addEventListener("problem", (event) => {
         setProblem(sentence(JSON.parse((event as MessageEvent).data).error));
         stop();
       });
       source.onerror = () => {
+        if (source?.readyState === EventSource.CLOSED) void refusal(path).then((said) => current && said && setProblem(said));
         stop();
         timer = window.setTimeout(connect, RETRY_MS);
       };
@@ -118,6 +140,7 @@ export function useStream<T>(path: string | null, take: (item: T) => void) {
     connect();
     document.addEventListener("visibilitychange", turn);
     return () => {
+      current = false;
       document.removeEventListener("visibilitychange", turn);
       stop();
     };

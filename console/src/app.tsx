@@ -1,7 +1,9 @@
 // The frame around all pages: who is signed in, which cluster, and whether figures are fresh.
 
 import { useEffect, useRef, useState } from "preact/hooks";
-import { call, useLoaded, useStream } from "./api";
+import { Actions } from "./actions";
+import { CLUSTER, call, useLoaded, useStream } from "./api";
+import { Clusters } from "./clusters";
 import { Data } from "./data";
 import { Documents } from "./documents";
 import { Evidence } from "./evidence";
@@ -11,10 +13,12 @@ import { Notice } from "./parts";
 import { useRoute } from "./route";
 import type { News, Session } from "./types";
 
-const PAGES = { overview: "Overview", data: "Data", documents: "Documents", evidence: "Evidence" };
+const PAGES = { overview: "Overview", data: "Data", documents: "Documents", evidence: "Evidence", actions: "Actions" };
+const RETRY_MS = 3000;
 const STALE_MS = 3000;
 
 export function App() {
+  const site = useLoaded<{ kubernetes: boolean }>("site");
   const session = useLoaded<Session>("session");
   const [out, setOut] = useState(false);
   useEffect(() => {
@@ -22,41 +26,25 @@ export function App() {
     window.addEventListener("signed-out", leave);
     return () => window.removeEventListener("signed-out", leave);
   }, []);
-  if (out) {
-    return (
-      <SignIn
-        done={() => {
-          setOut(false);
-          session.reload();
-        }}
-      />
-    );
-  }
-  if (session.problem) return <Waiting problem={session.problem} again={session.reload} />;
-  return <Frame session={session.value} />;
-}
-
-function Waiting({ problem, again }: { problem: string; again: () => void }) {
   useEffect(() => {
-    const timer = window.setTimeout(again, 1500);
+    if (out || !(site.problem || session.problem)) return;
+    const timer = window.setTimeout(site.problem ? site.reload : session.reload, RETRY_MS);
     return () => window.clearTimeout(timer);
   });
-  return (
-    <main class="alone">
-      <h1>The cluster doesn’t answer</h1>
-      <p>{problem}</p>
-      <p>This page tries again by itself.</p>
-    </main>
-  );
+  if (!site.value) return site.problem ? <Notice>{site.problem}</Notice> : null;
+  if (out) return <SignIn kubernetes={site.value.kubernetes} />;
+  return <Frame session={session.value} problem={session.problem} kubernetes={site.value.kubernetes} />;
 }
 
-function Frame({ session }: { session: Session | null }) {
+/** The session needs a quorum. The overview doesn't wait for it, because it matters most when there is none. */
+function Frame({ session, problem, kubernetes }: { session: Session | null; problem: string | null; kubernetes: boolean }) {
   const route = useRoute();
   const main = useRef<HTMLElement>(null);
-  const page = route.page in PAGES ? (route.page as keyof typeof PAGES) : "overview";
-  const cluster = session?.cluster ?? "";
+  const page = kubernetes && !CLUSTER ? "clusters" : route.page in PAGES ? (route.page as keyof typeof PAGES) : "overview";
+  const cluster = session?.cluster ?? CLUSTER ?? "";
+  const needsClient = page === "data" || page === "documents";
   useEffect(() => {
-    document.title = `${PAGES[page]} · ${cluster || "DWCP"}`;
+    document.title = `${page === "clusters" ? "Clusters" : PAGES[page]} · ${cluster || "DWCP"}`;
   }, [page, cluster]);
   const first = useRef(true);
   useEffect(() => {
@@ -74,7 +62,12 @@ function Frame({ session }: { session: Session | null }) {
           <span>{cluster || "DWCP"}</span>
         </a>
         <nav aria-label="Pages">
-          {Object.entries(PAGES).map(([name, title]) => (
+          {kubernetes && (
+            <a href="./" aria-current={page === "clusters" ? "page" : undefined}>
+              Clusters
+            </a>
+          )}
+          {page !== "clusters" && Object.entries(PAGES).map(([name, title]) => (
             <a key={name} href={`#/${name}`} aria-current={name === page ? "page" : undefined}>
               {title}
             </a>
@@ -83,10 +76,15 @@ function Frame({ session }: { session: Session | null }) {
         {session && <Who session={session} />}
       </header>
       <main id="main" ref={main} tabIndex={-1}>
+        {page === "clusters" && <Clusters route={route} />}
+        {needsClient && !session?.client && <h1>{PAGES[page]}</h1>}
+        {needsClient && problem && <Notice>{problem} This page tries again by itself.</Notice>}
+        {needsClient && session?.client === "" && <Notice tone="info">You need the right to read the Secret of one of this cluster’s clients.</Notice>}
         {page === "overview" && <Live />}
-        {page === "data" && session && <Data route={route} session={session} />}
-        {page === "documents" && session && <Documents route={route} />}
-        {page === "evidence" && session && <Evidence />}
+        {page === "data" && session?.client && <Data route={route} session={session} />}
+        {page === "documents" && session?.client && <Documents route={route} />}
+        {page === "evidence" && <Evidence />}
+        {page === "actions" && <Actions />}
       </main>
     </>
   );
@@ -94,7 +92,8 @@ function Frame({ session }: { session: Session | null }) {
 
 function Live() {
   const [news, setNews] = useState<News | null>(null);
-  const { open } = useStream<News>("overview", setNews);
+  const { open, problem } = useStream<News>("overview", setNews);
+  if (problem) return <Notice>{problem}</Notice>;
   if (news === null) return <p class="empty">Asking the members…</p>;
   return (
     <>
@@ -117,7 +116,7 @@ function Fresh({ open, atMs }: { open: boolean; atMs: number }) {
   }, []);
   const age = now - heard.current;
   if (open || age < STALE_MS) return null;
-  return <Notice tone="warn">The gateway doesn’t answer. What you see is {duration(age)} old.</Notice>;
+  return <Notice tone="warn">The server doesn’t answer. What you see is {duration(age)} old.</Notice>;
 }
 
 function Who({ session }: { session: Session }) {
@@ -127,7 +126,7 @@ function Who({ session }: { session: Session }) {
   };
   return (
     <div class="who">
-      <span title={`Acts as the client ${session.client}`}>{session.user || session.client}</span>
+      <span title={session.client && `Acts as the client ${session.client}`}>{session.user || session.client}</span>
       {session.signsIn && (
         <button type="button" class="quiet" onClick={leave}>
           Sign out
@@ -137,14 +136,14 @@ function Who({ session }: { session: Session }) {
   );
 }
 
-function SignIn({ done }: { done: () => void }) {
+function SignIn({ kubernetes }: { kubernetes: boolean }) {
   const [problem, setProblem] = useState<string | null>(null);
   const send = async (event: SubmitEvent) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget as HTMLFormElement);
     try {
-      await call("login", { name: form.get("name"), password: form.get("password") });
-      done();
+      await call("login", { name: form.get("name") ?? "", password: form.get("password") });
+      window.location.reload();
     } catch (error) {
       setProblem((error as Error).message);
     }
@@ -154,14 +153,21 @@ function SignIn({ done }: { done: () => void }) {
       <img src="icon.svg" alt="" width="40" height="40" />
       <h1>Sign in</h1>
       <form onSubmit={send}>
+        {!kubernetes && (
+          <label>
+            Name
+            <input name="name" required autocomplete="username" autofocus />
+          </label>
+        )}
         <label>
-          Name
-          <input name="name" required autocomplete="username" autofocus />
+          {kubernetes ? "Kubernetes token" : "Password"}
+          <input name="password" type="password" autocomplete={kubernetes ? "off" : "current-password"} autofocus={kubernetes} />
         </label>
-        <label>
-          Password
-          <input name="password" type="password" autocomplete="current-password" />
-        </label>
+        {kubernetes && (
+          <p class="hint">
+            You get the rights of this token. For a ServiceAccount, run <code>kubectl create token NAME</code>.
+          </p>
+        )}
         {problem && <Notice>{problem}</Notice>}
         <button type="submit" class="primary">
           Sign in

@@ -72,7 +72,7 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
   "ByzantineFault True": {
     tone: "bad",
     title: "A member has lied",
-    next: "Replace the member, and find out who had access to its machine. The proof is under Evidence.",
+    next: "The member is replaced automatically. Find out who had access to its machine. The proof is under Evidence.",
   },
   "ByzantineFault Unknown": {
     tone: "info",

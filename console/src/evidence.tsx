@@ -3,7 +3,7 @@
 import { useEffect, useState } from "preact/hooks";
 import { useLoaded } from "./api";
 import { bytesOf, count, hexOf } from "./format";
-import { Command, Notice, Panel, Prose, Sign } from "./parts";
+import { Command, Notice, Panel, Sign } from "./parts";
 import type { Proof, Signed } from "./types";
 
 const KINDS: Record<string, string> = {
@@ -99,8 +99,7 @@ function Case({ proof }: { proof: Proof }) {
       </div>
       <h3>What to do</h3>
       <p>
-        <Prose text={`Other members no longer let ${proof.member} lead. Replace it, and find out who had access to its machine:`} />{" "}
-        <Command text={`dwcp admin replace ${proof.member}`} />
+        Other members no longer let {proof.member} lead, and a new member replaces it automatically. Find out who had access to its machine.
       </p>
       <p>
         To keep the proof, or to check it elsewhere without this cluster: <Command text="dwcp evidence --export proof.json" />
@@ -144,7 +143,7 @@ function Checked({ verdict, member }: { verdict: Verdict; member: string }) {
     checking: ["calm", "Checking the signature…"] as const,
     holds: ["good", `Your browser has verified this signature: only ${member}’s key can make it.`] as const,
     fails: ["bad", "This signature is wrong. Don’t act on this proof."] as const,
-    unable: ["info", "The gateway has verified this signature. Your browser can do it too over HTTPS or on localhost."] as const,
+    unable: ["info", "The server has verified this signature. Your browser can do it too over HTTPS or on localhost."] as const,
   }[verdict];
   return (
     <p class="checked" role="status">

@@ -163,3 +163,30 @@ export interface Proof {
   key: string;
   statements: [Signed, Signed];
 }
+
+export interface Offer {
+  kind: "scale" | "replace" | "hand-over" | "mode" | "backup";
+  choices: string[];
+  current: string;
+  refusal: string;
+}
+
+export interface Action {
+  kind: Offer["kind"];
+  value: string;
+}
+
+export interface Preview {
+  resource: string;
+  steps: string[];
+  warnings: string[];
+  basis: string;
+}
+
+export interface ClusterRow {
+  name: string;
+  summary: string | null;
+  ready: string | null;
+  mode: string | null;
+  primary: string | null;
+}

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, Locator, Page, expect, sync_playwright
 
 from dwcp.sync import SyncClient
 from replica.ports import free_port
@@ -55,9 +55,9 @@ class Cluster:
             input=f"{password}\n", capture_output=True, text=True, check=True, timeout=60,
         ).stdout  # fmt: skip
 
-    def kill(self, member: str) -> None:
+    def kill(self, member: str, number: int = signal.SIGKILL) -> None:
         """Its supervisor starts it again."""
-        os.kill(int((self.root / "members" / member / "LOCK").read_text()), signal.SIGKILL)
+        os.kill(int((self.root / "members" / member / "LOCK").read_text()), number)
 
     def lie(self) -> None:
         """Have quickstart-1 lie, and let it lead. Only for a cluster that runs PBFT."""
@@ -71,6 +71,31 @@ class Cluster:
         """Kill a member and take its disk away."""
         self.kill(member)
         (self.root / "members" / member).rename(self.root / f"{member}-away")
+
+
+def status_of(page: Page, path: str, body: object = None) -> int:
+    """Call the console's API with the page's session, past the page's own checks."""
+    script = """([path, body]) => fetch(`api/${path}`, body ? {
+        method: "POST", headers: {"DWCP-Console": "1"}, body: JSON.stringify(body)
+    } : {}).then((response) => response.status)"""
+    return int(page.evaluate(script, [path, body]))
+
+
+def preview(page: Page, action: str, value: str | None = None) -> Locator:
+    """Open the preview of an action."""
+    card = page.get_by_role("region", name=action)
+    if value is not None:
+        card.get_by_role("combobox").select_option(value)
+    card.get_by_role("button", name="Preview").click()
+    expect(page.get_by_role("heading", name="Planned steps")).to_be_visible()
+    return page.get_by_role("dialog")
+
+
+def apply(dialog: Locator, message: str = "The change is saved") -> None:
+    """Apply the action of a preview."""
+    dialog.get_by_role("button", name="Apply").click()
+    expect(dialog).to_contain_text(message)
+    dialog.get_by_role("button", name="Close").click()
 
 
 def console_in(printed: str) -> str | None:
@@ -158,7 +183,9 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def context(browser: Browser) -> Iterator[BrowserContext]:
-    found = browser.new_context(viewport={"width": 1280, "height": 860}, device_scale_factor=1.5)
+    found = browser.new_context(
+        viewport={"width": 1280, "height": 860}, device_scale_factor=1.5, ignore_https_errors=True
+    )
     found.set_default_timeout(20_000)
     yield found
     found.close()
@@ -214,6 +241,7 @@ def picture() -> Callable[[Page, str], None]:
             folder = ROOT / "docs" / "images"
             folder.mkdir(exist_ok=True)
             height = page.evaluate("document.querySelector('main').getBoundingClientRect().bottom")
+            height = 860 if page.get_by_role("dialog").count() else height
             clip = {"x": 0, "y": 0, "width": 1280, "height": min(height, 860)}
             page.screenshot(path=folder / f"{name}.png", clip=clip)
 

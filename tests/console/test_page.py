@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from playwright.sync_api import Browser, BrowserContext, Page, expect
 
-from console.conftest import Cluster, running, start_gateway
+from console.conftest import Cluster, apply, preview, running, start_gateway, status_of
 from dwcp.sync import SyncClient
 
 pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(240)]
@@ -35,11 +37,19 @@ def test_a_lost_member_is_shown_at_once_and_what_to_do(
     tell: Callable[[str], None],
 ) -> None:  # fmt: skip
     page.goto(console)
+    shown_ms = page.evaluate("""async () => {
+        while (!document.querySelector(".members")) await new Promise(requestAnimationFrame);
+        return performance.now();
+    }""")
+    tell(f"console: the first view is shown after {shown_ms / 1000:.2f} s")
     expect(page.get_by_role("heading", name="Healthy")).to_be_visible()
     table = page.get_by_role("region", name="Members")
     expect(table.get_by_role("row")).to_have_count(5)
     expect(page.get_by_role("img", name="6 of 6 links are up")).to_be_visible()
     expect(page.get_by_role("region", name="Load")).to_have_text(re.compile(r"[1-9]\d* writes/s"))
+    expect(page.get_by_role("region", name="Load")).to_have_text(re.compile(r"\d\sm?s to commit"))
+    why = re.compile(r"(Raft|PBFT)\w+ mode: .")
+    expect(page.get_by_role("region", name="Health")).to_have_text(why)
     axe(page)
     picture(page, "console")
 
@@ -176,7 +186,10 @@ def test_the_browser_verifies_the_proof_against_a_liar(
         picture(page, "console-evidence")
 
 
-@pytest.mark.parametrize("where", ["", "#/data", "#/data?view=leases", "#/documents?name=plan"])
+@pytest.mark.parametrize(
+    "where",
+    ["", "#/data", "#/data?view=leases", "#/documents?name=plan", "#/evidence", "#/actions"],
+)
 def test_it_works_on_a_phone_in_the_dark(
     browser: Browser, console: str, axe: Check, where: str
 ) -> None:
@@ -230,5 +243,115 @@ def test_people_sign_in(context: BrowserContext, guarded: str, axe: Check) -> No
     expect(page.get_by_role("heading", name="Healthy")).to_be_visible()
     (cookie,) = context.cookies()
     assert (cookie["httpOnly"], cookie["sameSite"]) == (True, "Strict")
+    page.get_by_role("link", name="Actions").click()
+    expect(page.get_by_role("status")).to_contain_text("This gateway cannot change the cluster")
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+
+def test_users_stay_within_their_rights(page: Page, console: str) -> None:
+    def auth(path: str, token: str = "", **body: object) -> dict[str, str]:
+        url = console.replace("console/", f"v3/auth/{path}")
+        answer = page.request.post(url, data=body, headers={"Authorization": token})
+        assert answer.ok, answer.text()
+        return answer.json()
+
+    for name in ("root", "bob"):
+        auth("user/add", name=name, password="secret")
+    auth("role/add", name="root")
+    auth("user/grant", user="root", role="root")
+    page.goto(console)
+    expect(page.get_by_role("region", name="Members")).to_be_visible()
+    auth("enable")
+    try:
+        page.get_by_label("Name").fill("bob")  # the open page has lost its stream
+        assert status_of(page, "apply", {"kind": "backup"}) == 401
+        page.get_by_label("Password").fill("secret")
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_role("link", name="Actions").click()
+        expect(page.get_by_role("status")).to_contain_text("Only administrators")
+        assert status_of(page, "preview", {"kind": "scale", "value": "7"}) == 403
+        assert status_of(page, "apply", {"kind": "backup"}) == 403
+        assert status_of(page, "key?key=61") == 403
+    finally:
+        auth("disable", auth("authenticate", name="root", password="secret")["token"])
+
+
+def test_another_site_cannot_start_an_action(page: Page, console: str) -> None:
+    other = "http://127.0.0.1:8/"
+    form = f"""<form method=post enctype=text/plain action="{console}api/apply">
+        <input name='{{"kind":"backup","value":"' value='"}}'><button>Win a prize</button></form>"""
+    page.route(other, lambda route: route.fulfill(body=form, content_type="text/html"))
+    page.goto(other)
+    with page.expect_response(f"{console}api/apply") as answer:
+        page.get_by_role("button").click()
+    assert answer.value.status == 403
+
+
+def test_actions_are_previewed_and_change_the_manifest(
+    page: Page, context: BrowserContext, console: str, cluster: Cluster, axe: Check, picture: Keep
+) -> None:
+    manifest, overview = cluster.root / "manifest.yaml", context.new_page()
+    overview.goto(console)
+    before = manifest.read_text()
+    page.goto(f"{console}#/actions")
+    dialog = preview(page, "Scale", "7")
+    expect(dialog).to_contain_text("replicas: 7")
+    expect(dialog.get_by_role("listitem").filter(has_text="inviting")).to_have_count(3)
+    axe(page)
+    picture(page, "console-actions")
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("button", name="Preview: Scale")).to_be_focused()
+    assert status_of(page, "preview", {"kind": "scale", "value": "5"}) == 409
+    assert manifest.read_text() == before
+
+    stale = preview(page, "Scale", "7")
+    overview.get_by_role("link", name="Actions").click()
+    dialog = preview(overview, "Force a mode", "Internet")
+    expect(dialog).to_contain_text("agree on: mode Internet")
+    apply(dialog)
+    apply(stale, "The cluster has changed since the preview")
+    spec = yaml.safe_load(manifest.read_text())["spec"]
+    assert (spec["mode"], spec["replicas"]) == ("Internet", 4)
+    overview.get_by_role("link", name="Overview").click()
+    health = overview.get_by_role("region", name="Health")
+    expect(health).to_have_text(re.compile(r"Healthy.*PBFTInternet mode"))
+
+    dialog = preview(page, "Replace a member", "quickstart-1")
+    expect(dialog.get_by_role("listitem").last).to_contain_text("stopping quickstart-1")
+    new = dialog.get_by_text("inviting").inner_text().split()[-1]
+    apply(dialog)
+    members = overview.get_by_role("region", name="Members")
+    expect(members.get_by_role("row", name=new)).to_contain_text("Votes", timeout=90_000)
+    expect(members).not_to_contain_text("quickstart-1")
+    expect(overview.get_by_role("region", name="Timeline")).to_contain_text("Epoch")
+
+    apply(preview(page, "Back up"), "The backup is verified")
+    assert any((cluster.root / "backups").iterdir())
+
+    expect(health).to_contain_text("Healthy")
+    dialog = preview(page, "Hand over leadership")
+    leader = dialog.get_by_text("restarting").inner_text().split()[-1]
+    apply(dialog)
+    expect(health).to_have_text(re.compile(rf"Primary(?!{leader})quickstart"))
+
+
+@pytest.mark.e2e
+def test_scaling_and_the_overview_without_a_quorum(page: Page, tmp_path: Path) -> None:
+    with running(tmp_path / "d", "tests/cli/pbft.yaml") as cluster:
+        page.goto(f"{cluster.console}#/actions")
+        apply(preview(page, "Scale", "7"))
+        page.get_by_role("link", name="Overview").click()
+        expect(page.get_by_text("All 7 members vote.")).to_be_visible(timeout=90_000)
+        frozen = [f"quickstart-{number}" for number in range(3)]
+        try:
+            for member in frozen:
+                cluster.kill(member, signal.SIGSTOP)
+            page.get_by_role("link", name="Data").click()
+            page.reload()
+            expect(page.get_by_role("alert")).to_contain_text("This page tries again")
+            page.get_by_role("link", name="Overview").click()
+            expect(page.get_by_role("heading", name="Writes have stopped")).to_be_visible()
+        finally:
+            for member in frozen:
+                cluster.kill(member, signal.SIGCONT)

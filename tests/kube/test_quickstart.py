@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Callable, Iterator
 
 import pytest
 import yaml
+from playwright.sync_api import Page, expect
 
-from kube import reliability, victims
+from console import conftest as browsing
+from console.conftest import apply, preview, status_of
+from kube import reliability, victims, web_console
 from kube.load import Load
 from kube.product import HEALTHY, ROOT, Cluster
 from sandbox.cluster import Sandbox
@@ -19,6 +23,9 @@ AVAILABLE_S_MAX = 20.0
 CHOSEN_S_MAX = 30.0
 CHANGED_S_MAX = 5.0
 VIEW_S_MAX = 5.0
+
+browser, context, page = browsing.browser, browsing.context, browsing.page
+packages, axe, picture = browsing.packages, browsing.axe, browsing.picture
 
 
 @pytest.fixture(scope="module")
@@ -149,6 +156,95 @@ def test_a_pod_made_later_has_no_token_and_the_served_token_is_gone(cluster: Clu
     }
     for name in cluster.pods():
         assert (f"{name}-{tag}-token" in secrets) == (name not in without)
+
+
+@pytest.fixture
+def console(cluster: Cluster, image: str) -> Iterator[str]:
+    with web_console.installed(cluster, image) as address:
+        yield address
+
+
+def test_the_console_allows_what_kubernetes_allows(
+    cluster: Cluster, console: str, page: Page, axe: Callable[[Page], None],
+    picture: Callable[[Page, str], None],
+) -> None:  # fmt: skip
+    """A user gets one right after the other, and loses them again."""
+    sandbox, name = cluster.sandbox, f"{cluster.namespace}/{cluster.name}"
+
+    def wait_for(status: int, path: str, body: object = None) -> None:
+        def missing() -> str:
+            found = status_of(page, f"{path}?cluster={name}", body)
+            return "" if found == status else f"{status} for {path}, not {found}"
+
+        sandbox.wait_until(missing, 10)  # a change of roles takes a moment
+
+    page.goto(console)
+    page.get_by_label("Kubernetes token").fill("wrong")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("Unauthorized")
+    wait_for(401, "overview")
+    page.get_by_label("Kubernetes token").fill(web_console.token(cluster))
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("status")).to_contain_text("forbidden")
+    for path in ("overview", "evidence", "keys", "actions"):
+        wait_for(403, path)
+
+    web_console.grant(cluster, "view", "--verb=get,list", f"--resource={web_console.VIEWER}")
+    page.get_by_role("searchbox").fill(cluster.namespace)
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("row", name=name)).to_contain_text("4/4")
+    axe(page)
+    picture(page, "console-clusters")
+    page.get_by_role("link", name=name).click()
+    expect(page.get_by_role("heading", name="Healthy")).to_be_visible()
+    page.get_by_role("link", name="Actions").click()
+    expect(page.get_by_text("You need the right")).to_have_count(5)
+    mode = {"kind": "mode", "value": "Internet"}
+    wait_for(200, "evidence")
+    wait_for(403, "keys")
+    wait_for(403, "preview", mode)
+
+    secret = f"--resource-name={cluster.name}-client"
+    web_console.grant(cluster, "data", "--verb=get", "--resource=secrets", secret)
+    web_console.grant(cluster, "back-up", "--verb=create", "--resource=dwcpbackups")
+    web_console.grant(cluster, "change", "--verb=patch", "--resource=dwcpclusters")
+    size = {"requests": {"storage": "1Gi"}}
+    sandbox.apply({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "backups", "namespace": cluster.namespace},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": size, "storageClassName": "none"},
+    })  # fmt: skip
+    wait_for(200, "preview", mode)
+    page.reload()
+    apply(preview(page, "Back up", "backups"), "The backup is requested")
+    (backup,) = sandbox.get("dwcpbackups", cluster.where)["items"]
+    sandbox.kubectl("delete", "dwcpbackups", "--all", cluster.where)
+    assert (backup["spec"]["cluster"], backup["spec"]["claim"]) == (cluster.name, "backups")
+    apply(preview(page, "Force a mode", "Internet"))
+    cluster.wait_mode("Internet", 30)
+    dialog = preview(page, "Scale", "7")
+    expect(dialog).to_contain_text("inviting quickstart-6")
+    sandbox.kubectl("delete", "rolebinding", "change", cluster.where)
+    wait_for(403, "preview", mode)
+    apply(dialog, "cannot patch")
+    assert cluster.raw()["spec"]["replicas"] == 4
+
+    page.get_by_role("link", name="Data").click()
+    page.get_by_role("button", name="New key").click()
+    page.get_by_label("Key", exact=True).fill("from-console")
+    page.get_by_role("button", name="Create").click()
+    expect(page.get_by_role("region", name="History").get_by_role("listitem")).to_have_count(1)
+    page.get_by_role("link", name="Overview").click()
+    expect(page.get_by_role("region", name="Health")).to_contain_text("PBFT")
+    sandbox.kubectl("delete", "rolebinding", "data", cluster.where)
+    wait_for(403, "keys")
+    sandbox.kubectl("delete", "rolebinding", "view", cluster.where)
+    expect(page.get_by_role("alert")).to_contain_text("forbidden")
+    cookies = page.context.cookies()
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+    page.context.add_cookies(cookies)
+    wait_for(401, "session")
 
 
 def volume_of(cluster: Cluster, member: str) -> str:

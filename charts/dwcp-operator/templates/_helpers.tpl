@@ -7,6 +7,11 @@ app.kubernetes.io/name: dwcp-operator
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{- define "dwcp.consoleSelector" -}}
+app.kubernetes.io/name: dwcp-console
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
 {{- define "dwcp.labels" -}}
 {{ include "dwcp.selector" . }}
 app.kubernetes.io/component: operator

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp import errors
+from dwcp.client import Client
 from dwcp.crdt import (
     BadEdit,
     BadValue,
@@ -106,7 +107,11 @@ class Documents:
     """The documents that are open in browsers, by client and name."""
 
     def __init__(self) -> None:
-        self._open: dict[tuple[bytes, str], OpenDocument] = {}
+        self._open: dict[tuple[Client, str], OpenDocument] = {}
+
+    def forget(self, client: Client) -> None:
+        """Drop the documents of a client that is closed."""
+        self._open = {key: one for key, one in self._open.items() if key[0] is not client}
 
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
         """A document as f+1 members show it. Raises errors.DWCPError.
@@ -118,7 +123,7 @@ class Documents:
             raise errors.Refused(errors.INVALID_ARGUMENT, f"a name has 1 to {NAME_MAX} characters")
         place = f"documents/{name}".encode()
         backend.check(PutRequest(place) if write else RangeRequest(place))
-        key = backend.client.public_key, name
+        key = backend.client, name
         found = self._open.get(key)
         if found is None:
             doc = backend.client.doc(name)

@@ -14,7 +14,7 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp.client import Client
+from dwcp.console.monitor import Epochs
 from dwcp.fetch_status import ANSWER_BYTES_MAX
 from dwcp.http_body import read_body
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
@@ -50,14 +50,14 @@ _decode_shown: Callable[[bytes], list[_Shown]] = json_decoder_of(list[_Shown])
 _decode_proof: Callable[[bytes], Any] = decoder_of(Evidence)
 
 
-async def proofs(client: Client, judge: Judge) -> list[Proof]:
+async def proofs(cluster: Epochs, judge: Judge) -> list[Proof]:
     """One valid proof for each convicted member."""
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
     async with aiohttp.ClientSession(timeout=timeout) as http:
-        shown = await asyncio.gather(*(_ask(http, member) for member in client.record.members))
+        shown = await asyncio.gather(*(_ask(http, member) for member in cluster.record.members))
     found: dict[bytes, Proof] = {}
     for encoded in {one.proof for some in shown for one in some}:
-        proof = _checked(client, judge, encoded)
+        proof = _checked(cluster, judge, encoded)
         if proof is not None:
             found.setdefault(proof.key, proof)
     return sorted(found.values(), key=lambda proof: proof.member)
@@ -72,19 +72,19 @@ async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Shown]:
         return []
 
 
-def _checked(client: Client, judge: Judge, encoded: bytes) -> Proof | None:
+def _checked(cluster: Epochs, judge: Judge, encoded: bytes) -> Proof | None:
     try:
         proof: Evidence = _decode_proof(encoded)
     except msgspec.DecodeError:
         return None
-    if proof.first.epoch >= len(client.epochs):
+    if proof.first.epoch >= len(cluster.epochs):
         return None
-    record = client.epochs[proof.first.epoch]
-    number = judge(client.genesis, record, proof)
+    record = cluster.epochs[proof.first.epoch]
+    number = judge(cluster.genesis, record, proof)
     if number is None:
         return None
     liar = record.members[number]
-    return Proof(liar.name, liar.identity, statements(client.genesis, record, proof))
+    return Proof(liar.name, liar.identity, statements(cluster.genesis, record, proof))
 
 
 def statements(

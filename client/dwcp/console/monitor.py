@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp.client import Client
 from dwcp.console.overview import Event, Overview, Sight, began, changes, known, overview, term
 from dwcp.fetch_status import ASK_S_MAX, NoReportError, ask
-from dwcp.wire.records import Member
+from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
 
 LOOK_S: Final = 0.5
@@ -29,6 +28,25 @@ SAMPLES_MAX: Final = 240
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
 """The status of the cluster's resource, as its operator wrote it; empty where there is none."""
+
+
+class Epochs(Protocol):
+    """A cluster's verified records, as a Client has them."""
+
+    @property
+    def genesis(self) -> EpochRecord:
+        """The first record."""
+
+    @property
+    def record(self) -> EpochRecord:
+        """The newest record."""
+
+    @property
+    def epochs(self) -> Sequence[EpochRecord]:
+        """All records."""
+
+    def heard_of(self, epoch: int) -> None:
+        """Fetch the records up to this epoch soon."""
 
 
 class Sample(Struct, frozen=True, rename="camel"):
@@ -53,8 +71,8 @@ class News(Struct, frozen=True, rename="camel"):
 class Monitor:
     """One cluster, looked at twice a second while somebody watches."""
 
-    def __init__(self, client: Client, status: Status) -> None:
-        self._client = client
+    def __init__(self, cluster: Epochs, status: Status) -> None:
+        self.cluster = cluster
         self._status = status
         self._reports: dict[str, StatusView] = {}
         self._heard_s: dict[str, float] = {}
@@ -96,11 +114,11 @@ class Monitor:
     # --- inside --------------------------------------------------------------------------------
 
     async def _look(self, http: aiohttp.ClientSession) -> None:
-        record = self._client.record
+        record = self.cluster.record
         sights = await asyncio.gather(*(self._sight(http, member) for member in record.members))
         found = overview(record, {m.name: s for m, s in zip(record.members, sights, strict=True)})
         if (found.agreed.epoch or 0) > record.epoch:
-            self._client.heard_of(found.agreed.epoch or 0)
+            self.cluster.heard_of(found.agreed.epoch or 0)
         self._remember(found)
         status = await self._status()
         news = News(
@@ -118,7 +136,7 @@ class Monitor:
     async def _sight(self, http: aiohttp.ClientSession, member: Member) -> Sight:
         problem = None
         try:
-            self._reports[member.name] = await ask(http, self._client.genesis, member)
+            self._reports[member.name] = await ask(http, self.cluster.genesis, member)
             self._heard_s[member.name] = time.monotonic()
         except NoReportError as error:
             problem = str(error)
@@ -131,7 +149,7 @@ class Monitor:
         now_s, at_ms, before = time.monotonic(), _now_ms(), self._last
         found = known(before, found)
         if before is None:
-            for record in self._client.epochs[-EPOCHS_MAX:]:
+            for record in self.cluster.epochs[-EPOCHS_MAX:]:
                 count = len(record.members)
                 self._events.append(began(record.epoch, record.protocol, count, None))
             self._events.append(Event(at_ms, "view", _standing(found)))

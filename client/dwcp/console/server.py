@@ -9,8 +9,11 @@
     GET  /console/api/document     a document, live
     POST /console/api/document     an edit of it
     GET  /console/api/evidence     proofs that members lied
+    GET  /console/api/actions      the changes of the cluster that the user can make
+    POST /console/api/preview, apply
+    GET  /console/api/site, clusters
 
-What is live comes as server-sent events.
+What is live comes as server-sent events. On Kubernetes, ?cluster=NAMESPACE/NAME names the cluster.
 """
 
 from __future__ import annotations
@@ -19,11 +22,12 @@ import asyncio
 import gzip
 import hashlib
 import mimetypes
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
+from functools import partial
 from importlib.resources import files
-from typing import Any, Final
-from urllib.parse import urlsplit
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -31,23 +35,20 @@ from msgspec import Struct
 
 from dwcp import errors
 from dwcp.console import keys
-from dwcp.console.documents import DocumentEdit, Documents
+from dwcp.console.actions import Action
+from dwcp.console.documents import DocumentEdit
 from dwcp.console.evidence import Judge, proofs
-from dwcp.console.guard import COOKIE, HEADERS, Handler, end_session, refusal, set_session
-from dwcp.console.monitor import Monitor, Status
-from dwcp.console.session import session_of
-from dwcp.gateway.auth import authenticate
+from dwcp.console.guard import HEADERS, Handler, end_session, refusal, set_session
+from dwcp.console.monitor import Monitor
+from dwcp.console.site import Site
 from dwcp.gateway.backend import Backend, code_of
-from dwcp.gateway.backends import Backends, Caller, common_name_of
-from dwcp.gateway.proto.rpc_pb2 import AuthenticateRequest
 from dwcp.gateway.tokens import TOKEN_S
 from dwcp.wire.decoders import json_decoder_of
 
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
-BEAT_S: Final = 15.0
-"""A stream sends at least this often, so that a disconnected browser is noticed."""
-UNAUTHENTICATED: Final = 16
+BEAT_S: Final = 2.0
+"""How often a stream checks that its browser is still there, and its user still has the right."""
 STATUS: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 409, 11: 409, 12: 501, 16: 401}
 """HTTP's status for gRPC codes; 503 for all others."""
 
@@ -66,31 +67,26 @@ class Revoke(Struct):
 
 
 _decode_login: Callable[[bytes], Login] = json_decoder_of(Login)
+_decode_action: Callable[[bytes], Action] = json_decoder_of(Action)
 _decode_edit: Callable[[bytes], keys.Edit] = json_decoder_of(keys.Edit)
 _decode_document_edit: Callable[[bytes], DocumentEdit] = json_decoder_of(DocumentEdit)
 _decode_revoke: Callable[[bytes], Revoke] = json_decoder_of(Revoke)
 
 
-async def no_status() -> dict[str, Any]:
-    """For a gateway that doesn't see its cluster's resource."""
-    return {}
-
-
 class Console:
     """The console as an application of its own, to be mounted at PREFIX."""
 
-    def __init__(self, backends: Backends, judge: Judge, status: Status = no_status) -> None:
+    def __init__(self, site: Site, judge: Judge) -> None:
+        self._site = site
         self._judge = judge
-        self._backends = backends
-        self._status = status
-        self._monitor: Monitor
+        self._backend = site.backend
+        self._documents = site.documents
         self._files = _load_files()
-        self._documents = Documents()
 
     def application(self) -> web.Application:
         """For `add_subapp`."""
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
-        app.cleanup_ctx.append(self._watch_members)
+        app.cleanup_ctx.append(self._run_site)
         get, post = app.router.add_get, app.router.add_post
         get("/api/session", self._session)
         post("/api/login", self._login)
@@ -105,12 +101,16 @@ class Console:
         get("/api/document", self._document)
         post("/api/document", self._edit_document)
         get("/api/evidence", self._evidence)
+        get("/api/actions", self._actions)
+        post("/api/preview", self._preview)
+        post("/api/apply", self._apply)
+        get("/api/site", self._describe_site)
+        get("/api/clusters", self._clusters)
         get("/{name:[a-z.-]*}", self._file)
         return app
 
-    async def _watch_members(self, _app: web.Application) -> AsyncIterator[None]:
-        self._monitor = Monitor(self._backends.own.client, self._status)
-        task = asyncio.create_task(self._monitor.run(), name="dwcp-console")
+    async def _run_site(self, _app: web.Application) -> AsyncIterator[None]:
+        task = asyncio.create_task(self._site.run(), name="dwcp-console")
         yield
         task.cancel()
         with suppress(asyncio.CancelledError):
@@ -119,8 +119,7 @@ class Console:
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Refuse other web pages' requests; say errors as JSON."""
-        advertised = urlsplit(self._backends.own.address).hostname
-        if (reason := refusal(request, {advertised or ""})) is not None:
+        if (reason := refusal(request, self._site.host_names())) is not None:
             return _problem(403, reason)
         try:
             return await handler(request)
@@ -134,14 +133,6 @@ class Console:
                 raise
             code, message = failure
             return _problem(STATUS.get(code, 503), message.removeprefix("etcdserver: "))
-
-    async def _backend(self, request: web.Request) -> Backend:
-        """In whose name the cluster is asked. Raises errors.Refused."""
-        caller = Caller(request.cookies.get(COOKIE, ""), common_name_of(request.transport))
-        try:
-            return await self._backends.choose("KV", caller)
-        except errors.Refused as error:
-            raise errors.Refused(UNAUTHENTICATED, str(error)) from None
 
     # --- the page and sign-in ------------------------------------------------------------------
 
@@ -160,17 +151,23 @@ class Console:
         return web.Response(body=body, headers=headers, content_type=kind, charset="utf-8")
 
     async def _session(self, request: web.Request) -> web.Response:
-        return _json(await session_of(await self._backend(request)))
+        return _json(await self._site.session(request))
+
+    async def _describe_site(self, _request: web.Request) -> web.Response:
+        return _json({"kubernetes": self._site.kubernetes})
+
+    async def _clusters(self, request: web.Request) -> web.Response:
+        return _json(await self._site.clusters(request))
 
     async def _login(self, request: web.Request) -> web.Response:
         given = _decode_login(await request.read())
-        asked = AuthenticateRequest(name=given.name, password=given.password)
-        token = (await authenticate(self._backends.own, asked)).token
+        token = await self._site.sign_in(given.name, given.password)
         response = _json({})
         set_session(request, response, token, TOKEN_S)
         return response
 
-    async def _logout(self, _request: web.Request) -> web.Response:
+    async def _logout(self, request: web.Request) -> web.Response:
+        self._site.sign_out(request)
         response = _json({})
         end_session(response)
         return response
@@ -178,8 +175,19 @@ class Console:
     # --- the cluster ---------------------------------------------------------------------------
 
     async def _overview(self, request: web.Request) -> web.StreamResponse:
-        await self._backend(request)
-        return await _stream(request, self._monitor.watch())
+        monitor = await self._site.monitor(request)
+        return await _stream(request, monitor.watch(), partial(self._has_monitor, request, monitor))
+
+    async def _has_monitor(self, request: web.Request, monitor: Monitor) -> bool:
+        with suppress(errors.DWCPError):
+            return await self._site.monitor(request) is monitor
+        return False
+
+    async def _has_backend(self, request: web.Request, backend: Backend) -> bool:
+        with suppress(errors.DWCPError):
+            now = await self._backend(request)
+            return (now.client, now.user) == (backend.client, backend.user)
+        return False
 
     async def _keys(self, request: web.Request) -> web.Response:
         asked = request.query
@@ -193,7 +201,9 @@ class Console:
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
         prefix = _bytes(request.query.get("prefix", ""))
-        return await _stream(request, keys.events(await self._backend(request), prefix))
+        backend = await self._backend(request)
+        is_allowed = partial(self._has_backend, request, backend)
+        return await _stream(request, keys.events(backend, prefix), is_allowed)
 
     async def _leases(self, request: web.Request) -> web.Response:
         return _json(await keys.leases(await self._backend(request)))
@@ -208,10 +218,10 @@ class Console:
         return _json({})
 
     async def _document(self, request: web.Request) -> web.StreamResponse:
-        found = await self._documents.open(
-            await self._backend(request), request.query.get("name", "")
-        )
-        return await _stream(request, found.versions())
+        backend = await self._backend(request)
+        found = await self._documents.open(backend, request.query.get("name", ""))
+        is_allowed = partial(self._has_backend, request, backend)
+        return await _stream(request, found.versions(), is_allowed)
 
     async def _edit_document(self, request: web.Request) -> web.Response:
         wanted = _decode_document_edit(await request.read())
@@ -219,7 +229,18 @@ class Console:
         return _json({"version": await found.edit(wanted.edit)})
 
     async def _evidence(self, request: web.Request) -> web.Response:
-        return _json(await proofs((await self._backend(request)).client, self._judge))
+        return _json(await proofs((await self._site.monitor(request)).cluster, self._judge))
+
+    async def _actions(self, request: web.Request) -> web.Response:
+        return _json(await (await self._site.actions(request)).offers())
+
+    async def _preview(self, request: web.Request) -> web.Response:
+        wanted = _decode_action(await request.read())
+        return _json(await (await self._site.actions(request)).preview(wanted))
+
+    async def _apply(self, request: web.Request) -> web.Response:
+        wanted = _decode_action(await request.read())
+        return _json({"message": await (await self._site.actions(request)).apply(wanted)})
 
 
 def _load_files() -> dict[str, tuple[bytes, str, str]]:
@@ -233,19 +254,26 @@ def _load_files() -> dict[str, tuple[bytes, str, str]]:
     return found
 
 
-async def _stream(request: web.Request, items: AsyncIterator[bytes]) -> web.StreamResponse:
-    """Server-sent events: one for each item, until the browser leaves."""
+async def _stream(
+    request: web.Request, items: AsyncIterator[bytes], is_allowed: Callable[[], Awaitable[bool]]
+) -> web.StreamResponse:
+    """Server-sent events: one for each item, until the browser leaves or loses the right."""
     headers = HEADERS | {"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
     response = web.StreamResponse(headers=headers)
     await response.prepare(request)
     assert isinstance(items, AsyncGenerator)
     async with aclosing(items):
         following = asyncio.ensure_future(anext(items, None))
+        beat_s = time.monotonic() + BEAT_S
         try:
             while True:
-                done, _ = await asyncio.wait({following}, timeout=BEAT_S)
-                if not done:
+                await asyncio.wait({following}, timeout=beat_s - time.monotonic())
+                if time.monotonic() >= beat_s:
+                    if not await is_allowed():
+                        return response  # the page connects again, and learns the reason
                     await response.write(b":\n\n")
+                    beat_s = time.monotonic() + BEAT_S
+                if not following.done():
                     continue
                 try:
                     item = following.result()

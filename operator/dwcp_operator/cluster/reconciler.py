@@ -9,6 +9,7 @@ first and plans again.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,7 @@ from typing import Final
 
 import aiohttp
 
+from dwcp.epochs import RecordChain
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.genesis import Genesis
@@ -23,7 +25,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired import Rollout, desired, rollout
-from dwcp_operator.plan.observation import Desired
+from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.quorum import quorum
@@ -192,6 +194,14 @@ class Reconciler:
             return None
         out = rollout(self._platform.cluster, self._platform.status)
         return self._status(await self._look(out), out)
+
+    async def observe(self) -> tuple[Observed, RecordChain] | None:
+        """The planner's input and the verified records, for a preview. None without a genesis."""
+        if not await self._read() or self._genesis.chain is None:
+            return None
+        observed = await self._observer.observe()
+        status = self._platform.status
+        return with_failing(observed, status, utc_now(), math.inf), self._genesis.chain
 
     def _delay_s(self, steps: tuple[Step, ...]) -> float:
         """The delay until the next round: short while work remains, longer after each failure."""

@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Self
@@ -42,6 +43,7 @@ class ApiError(ActionError):
         super().__init__(f"{what}: {message}")
         self.status = status
         self.reason = reason
+        self.message = message
 
     @property
     def is_conflict(self) -> bool:
@@ -109,6 +111,8 @@ class KubeApi:
         configuration.client_session_kwargs = {"trust_env": False}
         configuration.proxy = configuration.proxy or proxy_for(configuration.host)
         self._client = ApiClient(configuration)
+        self._manager = MANAGER
+        self._headers = {"Accept": "application/json"}
 
     @classmethod
     async def connect(cls) -> Self:
@@ -119,6 +123,20 @@ class KubeApi:
         else:
             await load_kube_config(client_configuration=configuration)  # type: ignore[no-untyped-call]
         return cls(configuration)
+
+    @classmethod
+    def without_credentials(cls, url: str, authority_file: str) -> Self:
+        """A connection for `acting_as`."""
+        return cls(Configuration(host=url, ssl_ca_cert=authority_file))
+
+    def acting_as(self, token: str, manager: str) -> Self:
+        """The same connections with a user's token, and another field manager."""
+        own = self._client.configuration
+        assert not any((own.api_key, own.cert_file)), "our credentials would override the token"
+        other = copy(self)
+        other._headers = {**self._headers, "Authorization": f"Bearer {token}"}
+        other._manager = manager
+        return other
 
     async def __aenter__(self) -> Self:
         return self
@@ -168,6 +186,23 @@ class KubeApi:
         schemas: Mapping[str, Any] = found.get("components", {}).get("schemas", {})
         return schemas
 
+    async def user_name(self) -> str:
+        """What `kubectl auth whoami` says."""
+        found = await self._review(Kind("authentication.k8s.io/v1", "SelfSubjectReview"))
+        return str(found["userInfo"]["username"])
+
+    async def may(self, verb: str, kind: Kind, namespace: str, name: str = "") -> bool:
+        """What `kubectl auth can-i` says."""
+        what = {"group": kind.api_version.rpartition("/")[0], "resource": kind.plural}
+        spec = {"resourceAttributes": {**what, "verb": verb, "namespace": namespace, "name": name}}
+        review = Kind("authorization.k8s.io/v1", "SelfSubjectAccessReview")
+        return bool((await self._review(review, spec=spec))["allowed"])
+
+    async def _review(self, kind: Kind, **fields: Object) -> Object:
+        body = {"apiVersion": kind.api_version, "kind": kind.kind, **fields}
+        status: Object = (await self._request("post", kind.path(None), body=body))["status"]
+        return status
+
     # --- writing ---------------------------------------------------------------------------
 
     async def create(self, body: Object, *, dry_run: bool = False) -> Object:
@@ -177,7 +212,7 @@ class KubeApi:
         """
         path = kind_of(body).path(body["metadata"]["namespace"])
         asked = {"dry_run": "All"} if dry_run else {}
-        return await self._request("post", path, body=body, field_manager=MANAGER, **asked)
+        return await self._request("post", path, body=body, field_manager=self._manager, **asked)
 
     async def apply(self, body: Object) -> Object:
         """Server-side apply: our fields become as in `body`; those of others stay."""
@@ -187,11 +222,13 @@ class KubeApi:
             kind_of(body).path(metadata["namespace"], metadata["name"]),
             body=body,
             content_type="application/apply-patch+yaml",
-            field_manager=MANAGER,
+            field_manager=self._manager,
             force_conflicts="true",
         )
 
-    async def merge(self, found: Mapping[str, Any], patch: Object) -> Object:
+    async def merge(
+        self, found: Mapping[str, Any], patch: Object, *, dry_run: bool = False
+    ) -> Object:
         """Merge patch on an object that was read."""
         metadata = found["metadata"]
         return await self._request(
@@ -199,7 +236,8 @@ class KubeApi:
             kind_of(found).path(metadata["namespace"], metadata["name"]),
             body=patch,
             content_type="application/merge-patch+json",
-            field_manager=MANAGER,
+            dry_run="All" if dry_run else None,
+            field_manager=self._manager,
         )
 
     async def replace(self, body: Object, subresource: str = "") -> Object:
@@ -207,7 +245,7 @@ class KubeApi:
         metadata = body["metadata"]
         assert "resourceVersion" in metadata, "what is replaced was read before"
         path = kind_of(body).path(metadata["namespace"], metadata["name"], subresource)
-        return await self._request("put", path, body=body, field_manager=MANAGER)
+        return await self._request("put", path, body=body, field_manager=self._manager)
 
     async def delete(self, found: Mapping[str, Any]) -> None:
         """Delete exactly the object that was read. It is not an error if it is already gone."""
@@ -267,7 +305,7 @@ class KubeApi:
     ) -> bytes:
         """Send one request. We avoid DynamicClient, which formats a stack trace for each missing
         object. That took a seventh of the operator's time with many new clusters."""
-        headers = {"Accept": "application/json", "Content-Type": content_type}
+        headers = {**self._headers, "Content-Type": content_type}
         asked = [(_QUERY[name], value) for name, value in query.items() if value is not None]
         request = await self._client.param_serialize(
             method.upper(),

@@ -134,6 +134,17 @@ async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) 
     return Snapshot(subject, raw, ours, taken, secrets)
 
 
+async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
+    """Read only a resource's Pods, volumes and genesis. Raises ApiError, UnreadableError."""
+    subject = subject_of(raw)
+    found = await api.list(POD, subject.namespace, subject.selector)
+    found += await api.list(CLAIM, subject.namespace, subject.selector)
+    if genesis := await api.get(CONFIG_MAP, subject.namespace, subject.genesis_map):
+        found.append(genesis)
+    ours = {(o["kind"], o["metadata"]["name"]): o for o in found if is_ours(subject, o)}
+    return Snapshot(subject, raw, ours, frozenset())
+
+
 def _given(subject: Subject) -> list[str]:
     """Names of the user's own Secrets."""
     gateway = subject.cluster.spec.gateway

@@ -66,7 +66,7 @@ class LocalGateway:
             self._port = None
             return
         command = [
-            *(sys.executable, "-c", "from dwcp_cli import main; main()", "gateway"),
+            *(sys.executable, "-c", "from dwcp_cli import main; main()", "gateway", "--actions"),
             *("--data", str(self._layout.root), "--listen", f"{ports.LOOPBACK}:{port}"),
         ]
         log = self._layout.log(NAME)

@@ -1,4 +1,4 @@
-# dwcp-operator podMonitor=true priorityClassName=high
+# dwcp-operator podMonitor=true priorityClassName=high console.enabled=true console.tlsSecret=console-tls
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: v1
@@ -152,6 +152,24 @@ subjects:
     name: trial
     namespace: somewhere
 ---
+# Source: dwcp-operator/templates/console.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: trial-console
+  namespace: somewhere
+  labels:
+    app.kubernetes.io/name: dwcp-console
+    app.kubernetes.io/instance: trial
+spec:
+  selector:
+    app.kubernetes.io/name: dwcp-console
+    app.kubernetes.io/instance: trial
+  ports:
+    - name: https
+      port: 443
+      targetPort: https
+---
 # Source: dwcp-operator/templates/service.yaml
 apiVersion: v1
 kind: Service
@@ -174,6 +192,72 @@ spec:
     - name: http
       port: 8080
       targetPort: http
+---
+# Source: dwcp-operator/templates/console.yaml
+# The console has no ServiceAccount token and no Role. It acts with each user's own token.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: trial-console
+  namespace: somewhere
+  labels:
+    app.kubernetes.io/name: dwcp-console
+    app.kubernetes.io/instance: trial
+spec:
+  # Sessions are kept in memory.
+  replicas: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dwcp-console
+      app.kubernetes.io/instance: trial
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: dwcp-console
+        app.kubernetes.io/instance: trial
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 10
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: console
+          image: "dwcp:0.1.0"
+          command:
+            - dwcp
+            - console
+            - --api-authority=/etc/dwcp/kubernetes/ca.crt
+            - --tls-certificate=/etc/dwcp/tls/tls.crt
+            - --tls-key=/etc/dwcp/tls/tls.key
+          ports:
+            - name: https
+              containerPort: 8090
+          readinessProbe:
+            httpGet: {path: /console/, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources:
+            requests:
+              cpu: 20m
+              memory: 160Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - {name: kubernetes, mountPath: /etc/dwcp/kubernetes, readOnly: true}
+            - {name: tls, mountPath: /etc/dwcp/tls, readOnly: true}
+      volumes:
+        - name: kubernetes
+          configMap: {name: kube-root-ca.crt}
+        - name: tls
+          secret: {secretName: "console-tls"}
 ---
 # Source: dwcp-operator/templates/deployment.yaml
 apiVersion: apps/v1

@@ -1,0 +1,48 @@
+"""What the page and the server exchange about actions. The operator's package implements them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Protocol
+
+from msgspec import Meta, Struct
+
+Kind = Literal["scale", "replace", "hand-over", "mode", "backup"]
+
+
+class Action(Struct, frozen=True):
+    """What a user asks for. To apply it, `basis` must be that of a preview that is still valid."""
+
+    kind: Kind
+    value: Annotated[str, Meta(max_length=253)] = ""
+    basis: str = ""
+
+
+class Offer(Struct, frozen=True):
+    """An action, its possible values, and the current one. `refusal` says why it is unavailable."""
+
+    kind: Kind
+    choices: tuple[str, ...] = ()
+    current: str = ""
+    refusal: str = ""
+
+
+class Preview(Struct, frozen=True):
+    """What an action would write (YAML, or "" for nothing), and what would follow."""
+
+    resource: str
+    steps: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    basis: str = ""
+
+
+class Actions(Protocol):
+    """One user's actions on one cluster. All methods raise errors.Refused."""
+
+    async def offers(self) -> list[Offer]:
+        """The actions to show."""
+
+    async def preview(self, action: Action) -> Preview:
+        """What the action would do. Changes nothing."""
+
+    async def apply(self, action: Action) -> str:
+        """Start the action. Returns a message for the user."""

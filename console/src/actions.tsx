@@ -1,0 +1,146 @@
+// Changes of the cluster: choose one, read what the planner would do, then apply it.
+
+import { useEffect, useRef, useState } from "preact/hooks";
+import { call, useLoaded } from "./api";
+import { Notice, Panel, Prose } from "./parts";
+import type { Action, Offer, Preview } from "./types";
+
+const TEXTS: Record<Offer["kind"], { title: string; label: string; hint: string }> = {
+  scale: { title: "Scale", label: "Number of members", hint: "More members tolerate more faults, but write more slowly." },
+  replace: { title: "Replace a member", label: "Member", hint: "A new member copies the data and takes its place." },
+  "hand-over": { title: "Hand over leadership", label: "", hint: "The leader hands over to another member, and restarts." },
+  mode: { title: "Force a mode", label: "Mode", hint: "Datacenter and Hybrid run Raft, Internet runs PBFT. Auto follows the network." },
+  backup: { title: "Back up", label: "Volume claim", hint: "Takes one backup now. Reads and writes continue." },
+};
+
+export function Actions() {
+  const offers = useLoaded<Offer[]>("actions");
+  const [chosen, setChosen] = useState<Action | null>(null);
+  const close = () => {
+    setChosen(null);
+    offers.reload();
+  };
+  return (
+    <>
+      <h1>Actions</h1>
+      {offers.problem && (
+        <Notice tone="info">
+          <Prose text={offers.problem} />
+        </Notice>
+      )}
+      {!offers.value && !offers.problem && <p class="empty">Asking the members…</p>}
+      <div class="actions">
+        {offers.value?.map((offer) => (
+          <Card key={offer.kind} offer={offer} choose={setChosen} />
+        ))}
+      </div>
+      {chosen && <Confirm action={chosen} close={close} />}
+    </>
+  );
+}
+
+function Card({ offer, choose }: { offer: Offer; choose: (action: Action) => void }) {
+  const { title, label, hint } = TEXTS[offer.kind];
+  const [picked, setPicked] = useState(offer.current);
+  const value = offer.choices.includes(picked) ? picked : (offer.choices[0] ?? "");
+  return (
+    <Panel title={title} aside={offer.current && <span>now {offer.current}</span>}>
+      <p class="hint">{hint}</p>
+      {offer.refusal ? (
+        <p>{offer.refusal}</p>
+      ) : (
+        <form onSubmit={(event) => (event.preventDefault(), choose({ kind: offer.kind, value }))}>
+          {offer.choices.length > 0 && (
+            <label>
+              {label}
+              <select value={value} onChange={(event) => setPicked(event.currentTarget.value)}>
+                {offer.choices.map((choice) => (
+                  <option key={choice}>{choice}</option>
+                ))}
+              </select>
+            </label>
+          )}
+          <button type="submit" aria-label={`Preview: ${title}`}>
+            Preview
+          </button>
+        </form>
+      )}
+    </Panel>
+  );
+}
+
+function Confirm({ action, close }: { action: Action; close: () => void }) {
+  const dialog = useRef<HTMLDialogElement>(null);
+  const leave = useRef<HTMLButtonElement>(null);
+  const [preview, setPreview] = useState<Preview | null>(null);
+  const [sent, setSent] = useState(false);
+  const [done, setDone] = useState<string | null>(null);
+  const [problem, setProblem] = useState<string | null>(null);
+  const fail = (error: Error) => setProblem(error.message);
+  useEffect(() => {
+    dialog.current?.showModal();
+    call<Preview>("preview", action).then(setPreview, fail);
+  }, []);
+  const apply = () => {
+    setSent(true);
+    leave.current?.focus();
+    call<{ message: string }>("apply", { ...action, basis: preview?.basis }).then(({ message }) => setDone(message), fail);
+  };
+  return (
+    <dialog ref={dialog} class="panel" aria-labelledby="action" onClose={close}>
+      <h2 id="action">
+        {TEXTS[action.kind].title}
+        {action.value && `: ${action.value}`}
+      </h2>
+      <div aria-live="polite">{preview ? <Plan preview={preview} /> : !problem && <p class="empty">Planning…</p>}</div>
+      {problem && (
+        <Notice>
+          <Prose text={problem} />
+        </Notice>
+      )}
+      {sent && !problem && (
+        <Notice tone={done ? "good" : "calm"}>
+          <Prose text={done ?? "Working…"} /> {done && action.kind !== "backup" && <a href="#/overview">Follow the change</a>}
+        </Notice>
+      )}
+      <div class="buttons">
+        <button type="button" ref={leave} onClick={() => dialog.current?.close()}>
+          {sent || problem ? "Close" : "Cancel"}
+        </button>
+        {preview && !sent && (
+          <button type="button" class="primary" onClick={apply}>
+            Apply
+          </button>
+        )}
+      </div>
+    </dialog>
+  );
+}
+
+function Plan({ preview }: { preview: Preview }) {
+  return (
+    <>
+      {preview.resource && (
+        <>
+          <h3>What is written</h3>
+          <pre class="binary">{preview.resource}</pre>
+        </>
+      )}
+      <h3 id="steps">Planned steps</h3>
+      {preview.steps.length > 0 ? (
+        <ol class="steps" aria-labelledby="steps">
+          {preview.steps.map((step, at) => (
+            <li key={at}>{step}</li>
+          ))}
+        </ol>
+      ) : (
+        <p>{preview.warnings.length > 0 ? "None for now." : "None. The cluster is already in this state."}</p>
+      )}
+      {preview.warnings.map((warning, at) => (
+        <Notice key={at} tone="warn">
+          <Prose text={warning} />
+        </Notice>
+      ))}
+    </>
+  );
+}

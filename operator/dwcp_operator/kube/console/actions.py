@@ -1,0 +1,148 @@
+"""The web console's actions on Kubernetes, with the rights of one user."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Final
+
+import aiohttp
+import msgspec
+import yaml
+
+from dwcp import errors
+from dwcp.console.actions import Action, Offer, Preview
+from dwcp.fetch_records import http_session
+from dwcp.gateway.backend import UNAVAILABLE
+from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
+from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
+from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.platform import KubePlatform, Settings
+from dwcp_operator.kube.snapshot import read_without_secrets
+from dwcp_operator.kube.writer import Writer
+from dwcp_operator.platform import StoredGenesis, UnreadableError
+
+_CODES: Final = {400: 3, 401: 16, 403: 7, 404: 5, 409: 9, 422: 3, 429: 8}
+"""gRPC's codes for the API server's statuses."""
+KEEP_MAX: Final = 1000
+"""With a lower spec.keep, a single backup would delete those that a schedule has made."""
+
+
+@contextmanager
+def refusals() -> Iterator[None]:
+    """Pass the API server's errors on to the user."""
+    try:
+        yield
+    except ApiError as error:
+        raise errors.Refused(_CODES.get(error.status, UNAVAILABLE), error.message) from None
+    except UnreadableError as error:
+        refuse(str(error))
+
+
+def _never() -> None:
+    raise AssertionError("observing a cluster writes nothing")
+
+
+class _ReadOnlyPlatform(KubePlatform):
+    """Enough to observe a cluster, for a user who may not read its Secrets."""
+
+    def __init__(self, api: KubeApi, http: aiohttp.ClientSession, raw: Object) -> None:
+        where = raw["metadata"]["namespace"], raw["metadata"]["name"]
+        unused = OperatorMetrics(), Settings(PodSettings("", None))
+        super().__init__(Writer(api, _never), Events(api, ""), http, *unused, *where)
+        self._raw = raw
+
+    async def read(self) -> bool:
+        self._snapshot = await read_without_secrets(self._writer.api, self._raw)
+        return True
+
+    def genesis(self) -> StoredGenesis | None:
+        """The published copy is in a Secret. The observer gets its signatures from the members."""
+        stored = super().genesis()
+        return None if stored is None else replace(stored, published=stored.record)
+
+
+async def observe(api: KubeApi, raw: Object) -> ClusterView:
+    """Observe the cluster of a resource. Raises errors.Refused."""
+    with refusals():
+        async with http_session() as http:
+            return await view_of(_ReadOnlyPlatform(api, http, raw), http)
+
+
+class KubeActions:
+    """Serves one request. `api` acts as the user, who has just read the resource `raw`."""
+
+    def __init__(self, api: KubeApi, raw: Object) -> None:
+        self._api = api
+        self._raw = raw
+        self._namespace: str = raw["metadata"]["namespace"]
+        self._name: str = raw["metadata"]["name"]
+
+    async def offers(self) -> list[Offer]:
+        """All actions; those that Kubernetes would refuse say which right is missing."""
+        found = (await observe(self._api, self._raw)).offers()
+        with refusals():
+            if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
+                refusal = "You need the right to patch this DWCPCluster."
+                found = [msgspec.structs.replace(one, refusal=refusal) for one in found]
+            return [*found, await self._backup_offer()]
+
+    async def preview(self, action: Action) -> Preview:
+        """Includes a dry run, so that rights and admission policies are checked early."""
+        with refusals():
+            if action.kind == "backup":
+                body = await self._backup(action.value)
+                await self._api.create(body, dry_run=True)
+                start = f"starting a Pod that mounts {action.value}"
+                return Preview(yaml.safe_dump(body), (start, *BACKUP_STEPS))
+            view = await observe(self._api, self._raw)
+            await self._api.merge(self._raw, view.patch(action), dry_run=True)
+            return view.preview(action)
+
+    async def apply(self, action: Action) -> str:
+        """Patch the DWCPCluster, or create a DWCPBackup."""
+        with refusals():
+            if action.kind == "backup":
+                made = await self._api.create(await self._backup(action.value))
+                command = f"kubectl get dwcpbackup -n {self._namespace} {made['metadata']['name']}"
+                return f"The backup is requested. Follow it with `{command}`."
+            patch = (await observe(self._api, self._raw)).confirmed_patch(action)
+            await self._patch(self._raw, patch)
+            return APPLIED
+
+    async def _patch(self, raw: Object, patch: Object, retries: int = 5) -> None:
+        """Patch the resource unless more than its status has changed since it was read."""
+        patch.setdefault("metadata", {})["resourceVersion"] = raw["metadata"]["resourceVersion"]
+        try:
+            await self._api.merge(raw, patch)
+        except ApiError as error:
+            if not (error.is_conflict and retries):
+                raise
+            fresh = await self._api.get(CLUSTER, self._namespace, self._name)
+            same = ("uid", "generation", "annotations")
+            if not fresh or any(fresh["metadata"].get(k) != raw["metadata"].get(k) for k in same):
+                raise
+            await self._patch(fresh, patch, retries - 1)
+
+    async def _backup_offer(self) -> Offer:
+        if not await self._api.may("create", BACKUP, self._namespace):
+            return Offer("backup", refusal="You need the right to create DWCPBackups.")
+        claims = (claim["metadata"] for claim in await self._api.list(CLAIM, self._namespace))
+        names = tuple(one["name"] for one in claims if CLUSTER_LABEL not in one.get("labels", {}))
+        refusal = "" if names else "Create a PersistentVolumeClaim for backups first."
+        return Offer("backup", names, refusal=refusal)
+
+    async def _backup(self, claim: str) -> Object:
+        offer = await self._backup_offer()
+        if claim not in offer.choices:
+            refuse(offer.refusal or f"choose one of {', '.join(offer.choices)}")
+        return {
+            "apiVersion": BACKUP.api_version,
+            "kind": BACKUP.kind,
+            "metadata": {"namespace": self._namespace, "generateName": f"{self._name[:24]}-"},
+            "spec": {"cluster": self._name, "claim": claim, "keep": KEEP_MAX},
+        }

@@ -1,0 +1,233 @@
+"""Signs users in with Kubernetes tokens, and finds the cluster that a request names.
+
+Monitors and clients are shared between users. So each request first reads, with its own token, the
+resource or the Secret that entitles it to one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import ssl
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.console.documents import Documents
+from dwcp.console.guard import COOKIE
+from dwcp.console.monitor import Monitor
+from dwcp.console.session import Session, session_of
+from dwcp.console.site import UNAUTHENTICATED
+from dwcp.epochs import RecordChain, read_records
+from dwcp.gateway.backend import Backend
+from dwcp.gateway.tokens import TOKEN_S
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.records import EpochRecord, SignedGenesis
+from dwcp_operator.kube.api import CLUSTER, SECRET, ApiError, KubeApi
+from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
+from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, EPOCHS, GENESIS, data_of
+from dwcp_operator.kube.snapshot import subject_of
+
+IDLE_S: Final = 600.0
+"""Monitors and clients that nobody has used for this long are closed."""
+SESSIONS_PER_USER_MAX: Final = 20
+TIMEOUT_MS: Final = 7000
+_NAME: Final = "[a-z0-9-]{1,63}"
+
+
+@dataclass(frozen=True, slots=True)
+class _User:
+    name: str
+    api: KubeApi
+    expires_s: float
+
+
+class _Watched:
+    """A cluster's monitor, with the records and the status that its viewers have read last."""
+
+    def __init__(self, chain: RecordChain) -> None:
+        self.chain = chain
+        self.genesis = chain.genesis
+        self.newest_epoch = 0
+        self.status: Object = {}
+        self.used_s = time.monotonic()
+        self.monitor = Monitor(self, self._status)
+        self.task = asyncio.create_task(self.monitor.run())
+
+    @property
+    def record(self) -> EpochRecord:
+        return self.chain.current
+
+    @property
+    def epochs(self) -> Sequence[EpochRecord]:
+        return self.chain.records
+
+    def heard_of(self, epoch: int) -> None:
+        self.newest_epoch = max(self.newest_epoch, epoch)
+
+    async def _status(self) -> Object:
+        return self.status
+
+
+class KubeSite:
+    """The console's view of Kubernetes (dwcp/console/site.py). `api` has no credentials."""
+
+    kubernetes = True
+
+    def __init__(self, api: KubeApi) -> None:
+        self._api = api
+        self._users: dict[str, _User] = {}
+        self._watched: dict[str, _Watched] = {}
+        self._backends: dict[tuple[bytes | None, ...], tuple[Backend, float]] = {}
+        self.documents = Documents()
+
+    def host_names(self) -> Collection[str]:
+        """None: without TLS, the console is reached through a forwarded port."""
+        return ()
+
+    async def run(self) -> None:
+        """Drop expired sessions and close what is idle."""
+        try:
+            while True:
+                await asyncio.sleep(IDLE_S / 10)
+                now_s = time.monotonic()
+                self._users = {k: user for k, user in self._users.items() if user.expires_s > now_s}
+                await self._close_unused(now_s - IDLE_S)
+        finally:
+            await self._close_unused(time.monotonic())
+
+    async def _close_unused(self, since_s: float) -> None:
+        for uid in [uid for uid, one in self._watched.items() if one.used_s <= since_s]:
+            self._watched.pop(uid).task.cancel()
+        idle = [key for key, (_, used_s) in self._backends.items() if used_s <= since_s]
+        for backend, _ in [self._backends.pop(key) for key in idle]:
+            self.documents.forget(backend.client)
+            await backend.client.close()
+
+    async def sign_in(self, name: str, password: str) -> str:
+        """The password is a token. It stays here, and the browser gets a random session id."""
+        token = password.strip()
+        if not re.fullmatch(r"[!-~]{1,16384}", token):
+            raise errors.Refused(UNAUTHENTICATED, "this is not a Kubernetes token")
+        api = self._api.acting_as(token, "dwcp-console")
+        with refusals():
+            name = await api.user_name()
+        earlier = [key for key, user in self._users.items() if user.name == name]
+        if len(earlier) >= SESSIONS_PER_USER_MAX:
+            del self._users[earlier[0]]
+        key = secrets.token_urlsafe(32)
+        self._users[key] = _User(name, api, time.monotonic() + TOKEN_S)
+        return key
+
+    def sign_out(self, request: web.Request) -> None:
+        """Forget the user's token."""
+        self._users.pop(request.cookies.get(COOKIE, ""), None)
+
+    async def session(self, request: web.Request) -> Session:
+        """The user, and the rights of the client whose Secret the user may read."""
+        user, cluster = self._user(request), request.query.get("cluster", "")
+        backend = await self._find_backend(request) if cluster else None
+        if backend is None:
+            return Session(cluster, user.name, "", signs_in=True, admin=False, rights=())
+        return msgspec.structs.replace(await session_of(backend), user=user.name, signs_in=True)
+
+    async def clusters(self, request: web.Request) -> Sequence[object]:
+        """What `kubectl get dwcpclusters` shows, for one namespace or for all."""
+        api, namespace = self._user(request).api, request.query.get("namespace")
+        if namespace and not re.fullmatch(_NAME, namespace):
+            raise errors.Refused(errors.INVALID_ARGUMENT, "this is not the name of a namespace")
+        with refusals():
+            found = await api.list(CLUSTER, namespace or None)
+        columns = ("summary", "ready", "mode", "primary")
+        return [
+            {"name": "{namespace}/{name}".format_map(raw["metadata"])}
+            | {column: raw.get("status", {}).get(column) for column in columns}
+            for raw in found
+        ]
+
+    async def monitor(self, request: web.Request) -> Monitor:
+        """For users who may read the resource. Open pages call this every few seconds."""
+        api, raw = await self._resource(request)
+        uid, status = raw["metadata"]["uid"], raw.get("status", {})
+        found = self._watched.get(uid)
+        if found is None or max(found.newest_epoch, status.get("epoch", 0)) > found.record.epoch:
+            chain = (await observe(api, raw)).chain
+            found = self._watched[uid] = self._watched.get(uid) or _Watched(chain)
+            if chain.current.epoch > found.record.epoch:
+                found.chain = chain
+        found.status, found.used_s = status, time.monotonic()
+        return found.monitor
+
+    async def backend(self, request: web.Request) -> Backend:
+        """Acts as the first client in spec.clients whose Secret the user may read."""
+        found = await self._find_backend(request)
+        if found is None:
+            raise errors.Refused(
+                errors.PERMISSION_DENIED, "you need the right to read a client's Secret"
+            )
+        return found
+
+    async def actions(self, request: web.Request) -> KubeActions:
+        """The API server checks each action."""
+        return KubeActions(*await self._resource(request))
+
+    def _user(self, request: web.Request) -> _User:
+        user = self._users.get(request.cookies.get(COOKIE, ""))
+        if user is None or user.expires_s <= time.monotonic():
+            raise errors.Refused(UNAUTHENTICATED, "sign in first")
+        return user
+
+    async def _resource(self, request: web.Request) -> tuple[KubeApi, Object]:
+        api = self._user(request).api
+        named = re.fullmatch(f"({_NAME})/({_NAME})", request.query.get("cluster", ""))
+        with refusals():
+            raw = await api.get(CLUSTER, named[1], named[2]) if named else None
+        if raw is None:
+            raise errors.Refused(errors.INVALID_ARGUMENT, "there is no such cluster")
+        return api, raw
+
+    async def _find_backend(self, request: web.Request) -> Backend | None:
+        with refusals():
+            files = await _client_files(*await self._resource(request))
+        if files is None:
+            return None
+        key = tuple(files.get(name) for name in (GENESIS, CLIENT_KEY, AUTHORITY))
+        known = self._backends.get(key)
+        backend = known[0] if known else Backend(await _client(files).__aenter__(), TIMEOUT_MS)
+        self._backends[key] = backend, time.monotonic()
+        return backend
+
+
+async def _client_files(api: KubeApi, raw: Object) -> dict[str, bytes] | None:
+    subject = subject_of(raw)
+    for client in subject.cluster.spec.clients:
+        try:
+            if found := await api.get(SECRET, subject.namespace, subject.client_secret(client)):
+                return data_of(found)
+        except ApiError as error:
+            if error.reason != "Forbidden":
+                raise
+    return None
+
+
+def _client(files: dict[str, bytes]) -> Client:
+    """A client from its Secret. Raises errors.BadCluster."""
+    try:
+        authority = files.get(AUTHORITY, b"").decode()
+        return Client.connect(
+            decoder_of(SignedGenesis)(files[GENESIS]),
+            Ed25519Signer(bytes.fromhex(files[CLIENT_KEY].decode())),
+            authority=ssl.create_default_context(cadata=authority) if authority else None,
+            records=read_records(files[EPOCHS]) if EPOCHS in files else (),
+        )
+    except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
+        raise errors.BadCluster("the client's Secret is damaged: restore it") from None

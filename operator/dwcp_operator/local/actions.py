@@ -1,0 +1,84 @@
+"""The web console's actions on a local cluster. They change the manifest, as `dwcp up -f` does."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+from dwcp.console.actions import Action, Offer, Preview
+from dwcp.fetch_records import http_session
+from dwcp_operator.cluster.actions import (
+    APPLIED,
+    BACKUP_STEPS,
+    ClusterView,
+    Tree,
+    merge,
+    refuse,
+    view_of,
+)
+from dwcp_operator.local.errors import LocalError
+from dwcp_operator.local.layout import open_layout
+from dwcp_operator.local.manifest_edits import edit
+from dwcp_operator.local.member_processes import MemberProcesses
+from dwcp_operator.local.platform import LocalPlatform
+from dwcp_operator.resource.manifest import ManifestError
+
+
+class LocalActions:
+    """Serves one request of an administrator. Creating it reads the list of processes."""
+
+    def __init__(self, data_dir: Path) -> None:
+        try:
+            self._layout, file, _ = open_layout(data_dir)
+        except (LocalError, ManifestError) as error:
+            refuse(str(error))
+        processes = MemberProcesses(self._layout, lambda _: None)
+        processes.adopt(member.name for member in file.members)
+        self._platform = LocalPlatform(self._layout, processes, lambda _: None)
+        self._backups = self._layout.root / "backups"
+
+    async def offers(self) -> list[Offer]:
+        """All actions."""
+        return [*(await self._view()).offers(), Offer("backup")]
+
+    async def preview(self, action: Action) -> Preview:
+        """Local backups have no resource."""
+        if action.kind == "backup":
+            return Preview("", (*BACKUP_STEPS, f"saving the backup in {self._backups}"))
+        return (await self._view()).preview(action)
+
+    async def apply(self, action: Action) -> str:
+        """Change the manifest, or take a backup."""
+        if action.kind == "backup":
+            return await asyncio.to_thread(self._back_up)
+        view = await self._view()
+        patch = view.confirmed_patch(action)
+
+        def change(tree: Tree) -> None:
+            if tree["metadata"]["generation"] != view.cluster.metadata.generation:
+                refuse("somebody has just changed the manifest: preview again")
+            merge(tree, patch)
+
+        try:
+            await asyncio.to_thread(edit, self._layout, change)
+        except LocalError as error:
+            refuse(str(error))
+        return APPLIED
+
+    async def _view(self) -> ClusterView:
+        async with http_session() as http:
+            return await view_of(self._platform, http)
+
+    def _back_up(self) -> str:
+        """Verifying a backup needs the replica's code and much memory, so a process does it."""
+        self._backups.mkdir(exist_ok=True, mode=0o700)
+        command = [
+            *(sys.executable, "-c", "from dwcp_cli import main; main()", "backup", "create"),
+            *("--data", str(self._layout.root), "--to", str(self._backups)),
+        ]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
+        if done.returncode != 0:
+            refuse(f"the backup failed: {done.stderr.strip()[-1000:]}")
+        return f"The backup is verified and saved in `{self._backups}`. Copy it to another machine."
