@@ -17,6 +17,8 @@ import click
 if TYPE_CHECKING:
     from dwcp.certificates import TlsFiles
     from dwcp.console.monitor import Status
+    from dwcp.gateway.rpc import RpcServer
+    from dwcp.gateway.server import Gateway
     from dwcp.wire.chain import Evidence
     from dwcp.wire.records import EpochRecord
 
@@ -217,6 +219,17 @@ def tls_files(
     return files
 
 
+def _servers() -> tuple[type[RpcServer], type[Gateway]]:
+    from dwcp import tracing
+    from dwcp.gateway import rpc, server
+
+    if not tracing.is_enabled():
+        return rpc.RpcServer, server.Gateway
+    from dwcp.gateway import traced
+
+    return traced.TracedRpcServer, traced.TracedGateway
+
+
 async def _serve(options: Options) -> None:
     from multiprocessing import parent_process
 
@@ -228,9 +241,8 @@ async def _serve(options: Options) -> None:
     from dwcp.gateway.health import probes_runner
     from dwcp.gateway.metrics import GatewayMetrics
     from dwcp.gateway.port import open_port
-    from dwcp.gateway.rpc import RpcServer
-    from dwcp.gateway.server import Gateway
 
+    rpc_server, json_server = _servers()
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -239,9 +251,9 @@ async def _serve(options: Options) -> None:
     async with AsyncExitStack() as stack:
         backends = await open_backends(stack, options.data_dir, options.timeout_ms, options.users)
         metrics = GatewayMetrics()
-        rpc = RpcServer(backends, metrics)
+        rpc = rpc_server(backends, metrics)
         console = Console(backends, _judge, _status_in(options.data_dir))
-        runner = Gateway(backends, metrics, console).runner()
+        runner = json_server(backends, metrics, console).runner()
         port = await stack.enter_async_context(
             open_port(runner, rpc, *options.listen, options.tls, shared=options.worker is not None)
         )

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
-from dwcp import errors
+from dwcp import errors, tracing
 from dwcp.calls import Calls, as_bytes
 from dwcp.connection import Connection, Incoming
 from dwcp.deadlines import Deadlines
@@ -112,6 +112,11 @@ class Client(Calls):
         self._running = False
         self._failure: BaseException | None = None
         self._wake = asyncio.Event()
+        self._spans = None
+        if tracing.is_enabled():
+            from dwcp.tracing.client_spans import ClientSpans
+
+            self._spans = ClientSpans(self._core, self._connections)
 
     @classmethod
     def connect(
@@ -373,6 +378,8 @@ class Client(Calls):
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Answered] = loop.create_future()
         self._futures[ticket] = future
+        if self._spans is not None:
+            self._spans.start(ticket, operations, future)
         self._wake.set()
         self._deadlines.add(loop, ticket, deadline_ms)
         try:
@@ -468,6 +475,8 @@ class Client(Calls):
         for member, request in out.send:
             if encoded is None or encoded[0] is not request:
                 encoded = (request, msgspec.msgpack.encode(request))
+                if self._spans is not None:
+                    self._spans.announce(request.digest())
             self._connections[member].send(encoded[1])
         for ticket, outcome in out.outcomes:
             self._finish(ticket, outcome)

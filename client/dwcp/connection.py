@@ -72,6 +72,7 @@ class Connection(Generic[Said]):
     ) -> None:
         self.member = member
         self.up = False
+        self.traces = False
         self.problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
@@ -143,6 +144,7 @@ class Connection(Generic[Said]):
             raise ProtocolFault("bad-hello") from None
         if hello.identity != self._identity:
             raise AnotherMember
+        self.traces = hello.traces
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
     def _received(self, frame: bytes) -> None:

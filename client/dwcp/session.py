@@ -198,6 +198,11 @@ class SessionCore:
                 return item.progress(needed)
         return Progress(sent=True, needed=needed)
 
+    def tickets_of(self, request: bytes) -> list[int]:
+        """The tickets in the envelope with this digest, while it is in flight."""
+        item = self._in_flight.get(request)
+        return [] if item is None else [group.ticket for group in item.groups]
+
     # --- inputs ----------------------------------------------------------------------------
 
     def submit(self, operations: Sequence[Operation]) -> int:

@@ -386,6 +386,25 @@ spec:
                     description: Create a ConfigMap with a dashboard for Grafana's sidecar.
                     type: boolean
                     default: false
+              tracing:
+                description: 'Send OpenTelemetry traces from members and gateways. Absent: off. A change
+                  restarts members one at a time.'
+                type: object
+                required:
+                - endpoint
+                properties:
+                  endpoint:
+                    description: Base URL of a collector that accepts OTLP over HTTP, such as http://collector:4318.
+                    type: string
+                    pattern: ^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$
+                    maxLength: 512
+                  samplePercent:
+                    description: Percentage of calls for which a gateway starts a trace. If a call is
+                      already part of a trace, the caller decides.
+                    type: integer
+                    default: 1
+                    maximum: 100
+                    minimum: 0
               replaceAfter:
                 description: 'Replace a member that has not voted, or has lagged, for this time, if the
                   others have a quorum: 30s or more. 0s means never; use it before long maintenance. A
@@ -1211,6 +1230,25 @@ spec:
                               stay there. A protocol that an administrator forces still wins.
                             type: boolean
                             default: false
+                      tracing:
+                        description: Where members send traces.
+                        type: object
+                        required:
+                        - endpoint
+                        properties:
+                          endpoint:
+                            description: Base URL of a collector that accepts OTLP over HTTP, such as
+                              http://collector:4318.
+                            type: string
+                            pattern: ^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$
+                            maxLength: 512
+                          samplePercent:
+                            description: Percentage of calls for which a gateway starts a trace. If a
+                              call is already part of a trace, the caller decides.
+                            type: integer
+                            default: 1
+                            maximum: 100
+                            minimum: 0
                       restart:
                         description: The value of the annotation dwcp.dev/restart.
                         type: string

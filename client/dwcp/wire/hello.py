@@ -11,16 +11,20 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from dwcp.wire.envelope import envelope_scope
-from dwcp.wire.signing import PublicKey, Signature, Signer
+from dwcp.wire.signing import Hash, PublicKey, Signature, Signer
 
 NONCE_BYTES: Final = 32
 
 
-class ServerHello(Struct, frozen=True):
-    """A replica's first frame: a random nonce and its public key."""
+class ServerHello(Struct, frozen=True, omit_defaults=True):
+    """A replica's first frame: a random nonce and its public key.
+
+    With `traces`, the replica accepts TraceNote. Older clients ignore this field.
+    """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     identity: PublicKey
+    traces: bool = False
 
 
 class ClientHello(Struct, frozen=True):
@@ -28,6 +32,16 @@ class ClientHello(Struct, frozen=True):
 
     client: PublicKey
     sig: Signature
+
+
+class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
+    """Names the W3C trace of the envelope with the digest `request`, if ServerHello asked for it.
+
+    A note is not signed, not answered, and never enters the log.
+    """
+
+    request: Hash
+    traceparent: Annotated[str, Meta(max_length=55)]
 
 
 def client_hello_signing_bytes(genesis: bytes, hello: ServerHello) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -32,14 +32,21 @@ class LocalGateway:
         self._stopped_at = 0.0
         self._answers = False
 
-    def look(self) -> None:
-        """Start the gateway if needed, and report when it answers. Call this repeatedly."""
+    def look(self, variables: Mapping[str, str]) -> None:
+        """Start the gateway if needed, and report when it answers. Call this repeatedly.
+
+        A gateway that runs with other environment `variables` is restarted.
+        """
         if self._port is None or not self._layout.genesis.exists():
             return
+        revision = " ".join(variables.values())
         if self._process is None:
-            self._start(self._port)
+            self._start(self._port, variables, revision)
         elif not self._process.running():
             self._note_stop(self._process.exit_code)
+        elif self._process.revision != revision:
+            self._attempts = 0
+            terminate(self._process.process)
         elif not self._answers and answers(self._port):
             self._answers = True
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
@@ -51,7 +58,7 @@ class LocalGateway:
             terminate(self._process.process)
         self._layout.gateway_file.unlink(missing_ok=True)
 
-    def _start(self, port: int) -> None:
+    def _start(self, port: int, variables: Mapping[str, str], revision: str) -> None:
         left = find_gateway(self._layout)
         if left is not None:
             self._process = MemberProcess(left, None)
@@ -70,7 +77,7 @@ class LocalGateway:
             *("--data", str(self._layout.root), "--listen", f"{ports.LOOPBACK}:{port}"),
         ]
         log = self._layout.log(NAME)
-        self._process = MemberProcess.start(command, log, allow_strategies=False)
+        self._process = MemberProcess.start(command, log, revision=revision, variables=variables)
         started = float(self._process.process.create_time())
         file = SupervisorFile(pid=self._process.pid, started=started)
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))

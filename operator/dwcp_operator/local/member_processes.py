@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -74,7 +74,15 @@ class MemberProcesses:
         elif now - run.ready_since >= STEADY_S:
             run.attempts = 0
 
-    def start(self, member: MemberPorts, command: list[str], *, revision: str, lies: bool) -> None:
+    def start(
+        self,
+        member: MemberPorts,
+        command: list[str],
+        *,
+        revision: str,
+        lies: bool,
+        variables: Mapping[str, str] | None = None,
+    ) -> None:
         """Start a member, unless its ports are taken, which counts as a failed attempt."""
         run = self.look(member.name)
         if run.process is not None:
@@ -85,7 +93,9 @@ class MemberProcesses:
             self._emit(f"{member.name} cannot start: another process has port {taken[0]}: stop it")
             return
         log = self._layout.log(member.name)
-        run.process = MemberProcess.start(command, log, revision=revision, allow_strategies=lies)
+        run.process = MemberProcess.start(
+            command, log, revision=revision, allow_strategies=lies, variables=variables
+        )
         self._emit(f"{member.name} started (pid {run.process.pid})")
 
     def stop(self, name: str) -> bool:

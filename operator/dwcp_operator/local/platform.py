@@ -38,7 +38,13 @@ from dwcp_operator.platform import (
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, Storage
 from dwcp_operator.resource.manifest import ManifestError
-from dwcp_operator.resource.pods import Placement, PodTemplate, Resources, Upgrade
+from dwcp_operator.resource.pods import (
+    Placement,
+    PodTemplate,
+    Resources,
+    Upgrade,
+    tracing_variables,
+)
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventReason
 
@@ -79,6 +85,8 @@ class LocalPlatform:
         self._joining: tuple[str, ...] = ()
         self._status = read_status(layout)
         self._told = ""
+        self.gateway_variables: dict[str, str] = {}
+        """The environment that the manifest asks for."""
 
     # --- the resource ----------------------------------------------------------------------------
 
@@ -118,6 +126,7 @@ class LocalPlatform:
             raise UnreadableError(str(error)) from None
         spec = manifest.spec.model_copy(update=UNUSED)
         self._cluster = manifest.model_copy(update={"spec": spec})
+        self.gateway_variables = tracing_variables(spec.tracing, f"{self._file.name}-gateway")
         return True
 
     async def write_status(self, status: ClusterStatus) -> bool:
@@ -247,7 +256,10 @@ class LocalPlatform:
         strategy = self._strategy(name)
         command += [] if strategy is None else ["--test-strategy", strategy]
         lies = strategy is not None
-        self._processes.start(place, command, revision=template.revision, lies=lies)
+        tracing = tracing_variables(template.tracing, f"{self._file.name}-member")
+        self._processes.start(
+            place, command, revision=template.revision, lies=lies, variables=tracing
+        )
 
     def _strategy(self, name: str) -> str | None:
         """The member's lying strategy, for tests and the demo. It must be enabled explicitly."""

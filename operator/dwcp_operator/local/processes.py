@@ -12,7 +12,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -117,12 +117,20 @@ class MemberProcess:
 
     @classmethod
     def start(
-        cls, command: list[str], log: Path, *, revision: str = "", allow_strategies: bool = False
+        cls,
+        command: list[str],
+        log: Path,
+        *,
+        revision: str = "",
+        allow_strategies: bool = False,
+        variables: Mapping[str, str] | None = None,
     ) -> MemberProcess:
         """Start a member in a session of its own, so that Ctrl-C reaches the supervisor only."""
         log.parent.mkdir(exist_ok=True)
         rotate(log, size_max=LOG_BYTES_MAX)
         environment = {k: v for k, v in os.environ.items() if k != ALLOW_STRATEGIES}
+        environment.pop("DWCP_TRACING", None)  # the manifest decides
+        environment.update(variables or {})
         environment[REVISION] = revision
         if allow_strategies:
             environment[ALLOW_STRATEGIES] = "1"

@@ -41,7 +41,14 @@ from dwcp_operator.resource.fields import (
     refuse,
 )
 from dwcp_operator.resource.modes import ModeChangeStatus, Modes, ModeSwitchStatus
-from dwcp_operator.resource.pods import Monitoring, Placement, PodTemplate, Resources, Upgrade
+from dwcp_operator.resource.pods import (
+    Monitoring,
+    Placement,
+    PodTemplate,
+    Resources,
+    Tracing,
+    Upgrade,
+)
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"
@@ -179,6 +186,9 @@ class ClusterSpec(Model):
     """How a change of the image, resources or placement is rolled out. Kubernetes only."""
     monitoring: Monitoring = Field(default_factory=Monitoring, json_schema_extra=EMPTY)
     """Objects for Prometheus and Grafana. Kubernetes only."""
+    tracing: Tracing | None = None
+    """Send OpenTelemetry traces from members and gateways. Absent: off. A change restarts members
+    one at a time."""
     replace_after: Annotated[str, DURATION, checked(rules.replace_after_problem)] = "1800s"
     """Replace a member that has not voted, or has lagged, for this time, if the others have a
     quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
@@ -492,5 +502,6 @@ class DWCPCluster(Model):
             resources=self.spec.resources,
             placement=self.spec.placement,
             features=self.spec.features,
+            tracing=self.spec.tracing,
             restart=self.metadata.annotations.get(RESTART_ANNOTATION),
         )

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.features import Features
+from dwcp_operator.resource.features import Features, Percent
 from dwcp_operator.resource.fields import (
     DURATION,
     EMPTY,
@@ -139,6 +139,33 @@ class Monitoring(Model):
     """Create a ConfigMap with a dashboard for Grafana's sidecar."""
 
 
+class Tracing(Model):
+    """OpenTelemetry traces of requests."""
+
+    endpoint: Annotated[
+        str,
+        Field(max_length=512, json_schema_extra={"pattern": rules.URL_PATTERN}),
+        checked(rules.url_problem),
+    ]
+    """Base URL of a collector that accepts OTLP over HTTP, such as http://collector:4318."""
+    sample_percent: Percent = 1
+    """Percentage of calls for which a gateway starts a trace. If a call is already part of a trace,
+    the caller decides."""
+
+
+def tracing_variables(tracing: Tracing | None, service: str) -> dict[str, str]:
+    """The environment of a member or gateway. Unlike options, an older image ignores it."""
+    if tracing is None:
+        return {}
+    return {
+        "DWCP_TRACING": "1",
+        "OTEL_SERVICE_NAME": service,
+        "OTEL_EXPORTER_OTLP_ENDPOINT": tracing.endpoint,
+        "OTEL_TRACES_SAMPLER": "parentbased_traceidratio",
+        "OTEL_TRACES_SAMPLER_ARG": str(tracing.sample_percent / 100),
+    }
+
+
 class PodTemplate(Model):
     """What members' Pods are made from: exactly what the user wrote of it."""
 
@@ -150,6 +177,8 @@ class PodTemplate(Model):
     """Where members run. Kubernetes only."""
     features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)
     """Parts of mode detection, each for a percentage of the members."""
+    tracing: Tracing | None = None
+    """Where members send traces."""
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
 

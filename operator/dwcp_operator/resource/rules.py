@@ -31,6 +31,7 @@ NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^[0-9]{1,6}(ms|s)$"
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
+URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
 QUANTITY_PATTERN: Final = r"^[0-9]+(\.[0-9]+)?([KMGTPE]i|[munkMGTPE]|[eE][+-]?[0-9]+)?$"
 CLUSTER_ID_PATTERN: Final = "^[0-9a-f]{32}$"
@@ -140,6 +141,13 @@ def replace_after_problem(text: str) -> str | None:
     if 0 < duration_ms < REPLACE_AFTER_MS_MIN:
         return "is out of range: use 30s or more, or 0s for never"
     return None
+
+
+def url_problem(text: str) -> str | None:
+    """Why this is not a base URL. A login is refused, because the status repeats the URL."""
+    if re.fullmatch(URL_PATTERN, text):
+        return None
+    return "is not a base URL: write it like http://collector:4318, without a login or a query"
 
 
 def time_problem(text: str) -> str | None:

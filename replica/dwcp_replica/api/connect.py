@@ -20,7 +20,13 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
-from dwcp.wire.hello import NONCE_BYTES, ClientHello, ServerHello, client_hello_signing_bytes
+from dwcp.wire.hello import (
+    NONCE_BYTES,
+    ClientHello,
+    ServerHello,
+    TraceNote,
+    client_hello_signing_bytes,
+)
 from dwcp.wire.query import Query
 from dwcp.wire.watch import Pull
 from dwcp_replica.api import reply_routes
@@ -35,6 +41,9 @@ HELLO_BYTES_MAX: Final = 512
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 20.0
 CONNECTIONS_MAX: Final = 4096
+
+OnTrace = Callable[[bytes, TraceNote], None]
+"""Takes the key of a client, and a note that it sent."""
 
 _log = logging.getLogger(__name__)
 
@@ -123,7 +132,14 @@ class _Answers:
 class ConnectHandler:
     """Serves client WebSockets."""
 
-    def __init__(self, host: Host, problems: Problems, metrics: ReplicaMetrics) -> None:
+    def __init__(
+        self,
+        host: Host,
+        problems: Problems,
+        metrics: ReplicaMetrics,
+        on_trace: OnTrace | None = None,
+    ) -> None:
+        self._on_trace = on_trace
         self._host = host
         self._problems = problems
         self._metrics = metrics
@@ -150,7 +166,7 @@ class ConnectHandler:
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)
         try:
-            client = await _greet(service, socket)
+            client = await _greet(service, socket, traces=self._on_trace is not None)
             await self._serve(service, client, request, socket)
         except HelloError as refused:
             self._metrics.rejected.labels(refused.reason).inc()
@@ -191,13 +207,15 @@ class ConnectHandler:
                 service.ask(query, answers.answer)
             case Pull() as pull:
                 service.watch(client, pull, answers.answer)
+            case TraceNote() as note if self._on_trace is not None:
+                self._on_trace(client, note)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))
 
 
-async def _greet(service: ClientService, socket: FrameSocket) -> bytes:
+async def _greet(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
     """As `greet`."""
-    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity)
+    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity, traces)
     socket.send(msgspec.msgpack.encode(hello))
     try:
         frame = await socket.receive(HELLO_TIMEOUT_S)

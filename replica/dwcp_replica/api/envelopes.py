@@ -13,6 +13,7 @@ from aiohttp import web
 from dwcp.wire.committed import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
+from dwcp.wire.hello import TraceNote
 from dwcp.wire.query import Query, QueryReply
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.host import ClientService, Host
@@ -32,9 +33,8 @@ STATUS_BY_REASON: Final[dict[str, int]] = {
 """Any other reason for which an envelope is rejected is a 400."""
 
 _decode: Callable[[bytes], Envelope | Query] = decoder_of(Envelope | Query)
-_decode_frame: Callable[[bytes], Envelope | ClaimSession | Query | Pull] = decoder_of(
-    Envelope | ClaimSession | Query | Pull
-)
+_Frame = Envelope | ClaimSession | Query | Pull | TraceNote
+_decode_frame: Callable[[bytes], _Frame] = decoder_of(_Frame)
 
 
 TOO_LARGE: Final = (
@@ -54,8 +54,8 @@ def decode_request(frame: bytes) -> Envelope | Query | tuple[str, str]:
         return RefusalReason.MALFORMED, f"not valid MessagePack for an Envelope or Query: {error}"
 
 
-def decode_frame(frame: bytes) -> Envelope | ClaimSession | Query | Pull | tuple[str, str]:
-    """As decode_request; over a connection a client may also watch."""
+def decode_frame(frame: bytes) -> _Frame | tuple[str, str]:
+    """As decode_request; over a connection a client may also watch, and name traces."""
     if len(frame) > MAX_ENVELOPE_BYTES:
         return TOO_LARGE
     try:

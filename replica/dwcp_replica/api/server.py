@@ -9,7 +9,7 @@ from aiohttp import web
 
 from dwcp_replica.api.backup import BackupHandler
 from dwcp_replica.api.bootstrap import BootstrapHandler
-from dwcp_replica.api.connect import ConnectHandler
+from dwcp_replica.api.connect import ConnectHandler, OnTrace
 from dwcp_replica.api.documents import DocumentsHandler
 from dwcp_replica.api.envelopes import EnvelopeHandler
 from dwcp_replica.api.epochs import EpochsHandler
@@ -25,9 +25,11 @@ _SHUTDOWN_TIMEOUT_S: Final = 0.5
 class ApiServer:
     """The HTTP server of the client port."""
 
-    def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
+    def __init__(
+        self, host: Host, metrics: ReplicaMetrics, on_trace: OnTrace | None = None
+    ) -> None:
         problems = Problems(metrics)
-        self._connect = ConnectHandler(host, problems, metrics)
+        self._connect = ConnectHandler(host, problems, metrics, on_trace)
         envelopes = EnvelopeHandler(host, problems)
         bootstrap = BootstrapHandler(host, problems)
         observe = ObserveHandler(host, problems, metrics)

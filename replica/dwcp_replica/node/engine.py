@@ -181,6 +181,10 @@ class Engine:
         """The newest checkpoint that was made here, stable or not."""
         return self._checkpoints.newest
 
+    def observe(self, observer: Callable[[Ready], None]) -> None:
+        """Show `observer` the effects of each step that writes or executes something."""
+        self._phases.observer = observer
+
     def proof_of(self, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
         """The proof that an entry is final (Replica.proof_of)."""
         return self._core.proof_of(index)

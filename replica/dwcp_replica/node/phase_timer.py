@@ -31,6 +31,7 @@ class PhaseClock:
         self._accepted: dict[int, float] = {}
         self._prepared: dict[int, tuple[float, float]] = {}
         self._whole_s: deque[float] = deque(maxlen=WHOLE_MAX)
+        self.observer: Callable[[Ready], None] | None = None
         self.final_s: float | None = None
         """When an entry became final last; None before the first."""
 
@@ -43,6 +44,8 @@ class PhaseClock:
         """Take the effects of one step."""
         if not (ready.persist or ready.apply):
             return
+        if self.observer is not None:
+            self.observer(ready)
         now_s = self._clock_s()
         for record in ready.persist:
             match record:

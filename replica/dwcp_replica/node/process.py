@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
+from dwcp import tracing
 from dwcp.certificates import renewing_context
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
@@ -73,7 +74,12 @@ class ReplicaProcess:
         self._make_hooks = make_hooks
         self._directory: DataDirectory | None = None
         self._keeper: MemberGenesis | None = None
-        self._api = ApiServer(self, self.metrics)
+        self._spans = None
+        if tracing.is_enabled():
+            from dwcp_replica.node.member_spans import MemberSpans
+
+            self._spans = MemberSpans(config.name)
+        self._api = ApiServer(self, self.metrics, self._spans.announced if self._spans else None)
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
         self._hindrance: str | None = None
@@ -223,6 +229,8 @@ class ReplicaProcess:
             self.config.log_bytes,
             self.config.features,
         )
+        if self._spans is not None:
+            running.trace(self._spans)
         if self._keeper is not None and (invitation := self._keeper.invitation) is not None:
             running.introduce(invitation.records)
         return running

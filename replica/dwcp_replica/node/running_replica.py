@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, Records
@@ -68,6 +68,9 @@ from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
 
+if TYPE_CHECKING:
+    from dwcp_replica.node.member_spans import MemberSpans
+
 VERIFY_THREADS: Final = 2
 HAND_OVER_S_MAX: Final = 2.0
 FLUSH_S_MAX: Final = 0.5
@@ -115,6 +118,7 @@ class RunningReplica:
         self._directory = directory
         self._metrics = metrics
         self._outbound_hook = outbound
+        self._spans: MemberSpans | None = None
         self._journal = found.journal
         self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
@@ -199,6 +203,11 @@ class RunningReplica:
             metrics,
             features,
         )
+
+    def trace(self, spans: MemberSpans) -> None:
+        """Record traces from now on."""
+        self._spans = spans
+        self.engine.observe(self.supervisor.guard("answers", spans.stepped))
 
     async def start(self, listen: Address) -> None:
         """Listen for peers. Raises OSError when the address cannot be bound."""
@@ -416,6 +425,9 @@ class RunningReplica:
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these."""
         self.supervisor.guard("answers", self.admission.executed)(outcomes)
+        if self._spans is not None:
+            record = self.supervisor.guard("answers", self._spans.executed)
+            record(outcomes, self.record.protocol, self.engine.view)
         for request in self.store.key_store.take_documents():
             self.supervisor.guard("documents", self.documents.deliver)(request)
 

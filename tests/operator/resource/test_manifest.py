@@ -63,7 +63,8 @@ SPEC_PROBLEMS = {
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
-    "features, storage, image, resources, placement, upgrade, monitoring, replaceAfter, hibernate, "
+    "features, storage, image, resources, placement, upgrade, monitoring, tracing, "
+    "replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
     "bootstrap",
     "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",

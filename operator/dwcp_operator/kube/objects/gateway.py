@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import Object, Subject
-from dwcp_operator.kube.objects.pod import USER, PodSettings
+from dwcp_operator.kube.objects.pod import USER, PodSettings, environment
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway
+from dwcp_operator.resource.pods import tracing_variables
 
 GATEWAY_LABEL: Final = "dwcp.dev/gateway"
 PORT: Final = 2379
@@ -166,11 +167,13 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
     if settings.pull_policy is not None:
         image["imagePullPolicy"] = settings.pull_policy
     resources: dict[str, Any] = wanted.resources.model_dump(mode="json", exclude_none=True)
+    tracing = tracing_variables(subject.cluster.spec.tracing, subject.gateway_name)
     return {
         "name": CONTAINER,
         **image,
         "command": ["dwcp", "gateway"],
         "args": _arguments(subject, wanted),
+        **({"env": environment(tracing)} if tracing else {}),
         "ports": [
             {"name": "client", "containerPort": PORT},
             {"name": "probes", "containerPort": PROBES_PORT},

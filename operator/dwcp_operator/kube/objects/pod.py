@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
-from dwcp_operator.resource.pods import Placement, PodTemplate
+from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 10
@@ -83,6 +83,11 @@ def mounts_token(pod: Mapping[str, Any]) -> bool:
     return any(v.get("name") == _TOKEN_KEY for v in pod["spec"].get("volumes", ()))
 
 
+def environment(variables: Mapping[str, str]) -> list[Object]:
+    """The `env` of a container."""
+    return [{"name": name, "value": value} for name, value in variables.items()]
+
+
 def _container(
     subject: Subject,
     member: str,
@@ -99,6 +104,7 @@ def _container(
         mounts.append({"name": _TOKEN_KEY, "mountPath": _TOKEN_DIRECTORY, "readOnly": True})
     if subject.tls_secret is not None:
         mounts.append({"name": _TLS, "mountPath": _TLS_DIRECTORY, "readOnly": True})
+    tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
         **image,
@@ -108,7 +114,7 @@ def _container(
             *template.features.arguments(*_place(subject, member)),
         ],
         # A volume that cannot be used is shown in the status; restarting would not help it.
-        "env": [{"name": "DWCP_STAY_ON_REFUSAL", "value": "1"}],
+        "env": environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}),
         "ports": [
             {"name": "client", "containerPort": CLIENT_PORT},
             {"name": "peer", "containerPort": PEER_PORT},

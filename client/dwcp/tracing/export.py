@@ -1,0 +1,62 @@
+"""Where spans go: to the application's tracer provider, or to a collector over OTLP/HTTP.
+
+The SDK reads its usual OTEL_* variables. It exports on a thread of its own, from a bounded queue
+that drops the oldest spans, so no caller ever waits for the collector.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+from functools import cache
+from typing import Final
+
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+FLUSH_S_MAX: Final = 1.0
+W3C: Final = TraceContextTextMapPropagator()
+"""Reads and writes `traceparent`."""
+
+_log = logging.getLogger(__name__)
+
+
+def get_tracer() -> trace.Tracer:
+    """The tracer for DWCP's spans."""
+    provider = trace.get_tracer_provider()
+    if isinstance(provider, trace.ProxyTracerProvider):  # the application has not set one
+        provider = _own_provider()
+    return provider.get_tracer("dwcp")
+
+
+@cache
+def _own_provider() -> trace.TracerProvider:
+    try:
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    except Exception as error:  # noqa: BLE001 - a wrong setting must not stop a member
+        _log.warning("tracing is off, check the OTEL_* variables: %s", error)
+        return trace.NoOpTracerProvider()
+    _flush_at_exit(provider)
+    return provider
+
+
+def _flush_at_exit(provider: TracerProvider) -> None:
+    """Send the last spans. The SDK would wait 30 s for a collector that hangs."""
+    exiting = threading.Event()
+
+    def flush() -> None:
+        exiting.wait()
+        provider.shutdown()
+
+    thread = threading.Thread(target=flush, name="dwcp-traces", daemon=True)
+    thread.start()  # now, because Python 3.12 starts no threads while it exits
+
+    @atexit.register
+    def wait() -> None:
+        exiting.set()
+        thread.join(FLUSH_S_MAX)

@@ -1,0 +1,81 @@
+"""A member's part of a trace: the phases of a request, from the client's note to the reply.
+
+The core knows nothing of traces. As in phase_timer.py, its effects show when an entry was accepted,
+prepared and final. Only these times are kept, and the spans are created after the reply.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from typing import Final
+
+from opentelemetry.trace import SpanKind, get_current_span, set_span_in_context
+
+from dwcp.tracing.export import W3C, get_tracer
+from dwcp.wire.hello import TraceNote
+from dwcp_replica.core.effects import CertificateRecord, EntryRecord, Ready
+from dwcp_replica.store import Outcome
+
+KEPT_MAX: Final = 1024
+"""Of notes, and of entries. The oldest are dropped: a client can announce what it never sends."""
+
+
+class MemberSpans:
+    """Traces the requests that clients announce to one member."""
+
+    def __init__(self, member: str) -> None:
+        self._member = member
+        self._tracer = get_tracer()
+        self._notes: OrderedDict[tuple[bytes, bytes], tuple[str, int]] = OrderedDict()
+        """By client and request: the traceparent, and when it arrived."""
+        self._ends_ns: OrderedDict[int, dict[str, int]] = OrderedDict()
+        """By log index: when each phase ended."""
+
+    def announced(self, client: bytes, note: TraceNote) -> None:
+        """Remember a note. It counts only for a request of the client that sent it."""
+        self._notes.setdefault((client, note.request), (note.traceparent, time.time_ns()))
+        if len(self._notes) > KEPT_MAX:
+            self._notes.popitem(last=False)
+
+    def stepped(self, ready: Ready) -> None:
+        """Take the times from the effects of one step."""
+        now_ns = time.time_ns()
+        for record in ready.persist:
+            match record:
+                case EntryRecord(entry):
+                    self._ends_ns[entry.header.index] = {"propose": now_ns}
+                    if len(self._ends_ns) > KEPT_MAX:
+                        self._ends_ns.popitem(last=False)
+                case CertificateRecord(certificate) if certificate.kind == "prepare":
+                    index = certificate.header.index  # it covers the entries before it, too
+                    while len(ends_ns := self._ends_ns.get(index, {})) == 1:
+                        ends_ns["prepare"] = now_ns
+                        index -= 1
+        for entry in ready.apply:
+            self._ends_ns.get(entry.header.index, {})["commit"] = now_ns
+
+    def executed(self, outcomes: tuple[Outcome, ...], protocol: str, view: int) -> None:
+        """Create the spans of the announced requests among these."""
+        for outcome in outcomes:
+            note = self._notes.pop((outcome.client, outcome.request), None)
+            if note is not None:
+                self._record(*note, outcome.index, {"dwcp.protocol": protocol, "dwcp.view": view})
+
+    def _record(
+        self, traceparent: str, start_ns: int, index: int, attributes: dict[str, str | int]
+    ) -> None:
+        ends_ns = {**self._ends_ns.get(index, {}), "execute": time.time_ns()}
+        parent = W3C.extract({"traceparent": traceparent})
+        if not get_current_span(parent).get_span_context().is_valid:
+            return
+        attributes |= {"dwcp.member": self._member, "dwcp.index": index}
+        whole = self._tracer.start_span(
+            "consensus", parent, SpanKind.SERVER, attributes, start_time=start_ns
+        )
+        inside = set_span_in_context(whole)
+        for phase, end_ns in ends_ns.items():
+            span = self._tracer.start_span(phase, inside, start_time=start_ns)
+            start_ns = max(start_ns, end_ns)  # the entry can arrive before the note
+            span.end(start_ns)
+        whole.end(start_ns)

@@ -1,0 +1,60 @@
+"""A receiver of OTLP over HTTP."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+
+
+class Collector(ThreadingHTTPServer):
+    """Keeps all spans. It answers only while `answering` is set."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.spans: list[Span] = []
+        self.arrived = threading.Condition()
+        self.answering = threading.Event()
+        self.answering.set()
+
+    def wait(self, name: str, parent: bytes, count: int = 1) -> list[Span]:
+        """Wait until a span has at least so many children with this name."""
+
+        def found() -> list[Span]:
+            return [s for s in self.spans if (s.name, s.parent_span_id) == (name, parent)]
+
+        with self.arrived:
+            enough = self.arrived.wait_for(lambda: len(found()) >= count, 60)
+            assert enough, f"no {count} of {name} in {[s.name for s in self.spans]}"
+            return found()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Collector
+
+    def do_POST(self) -> None:
+        assert self.path == "/v1/traces"
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        with self.server.arrived:
+            for resource in ExportTraceServiceRequest.FromString(body).resource_spans:
+                self.server.spans += [s for scope in resource.scope_spans for s in scope.spans]
+            self.server.arrived.notify_all()
+        self.server.answering.wait()
+        self.send_response_only(200)
+        self.end_headers()
+
+
+@contextmanager
+def collecting() -> Iterator[Collector]:
+    with Collector() as collector:
+        threading.Thread(target=collector.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            yield collector
+        finally:
+            collector.answering.set()
+            collector.shutdown()
