@@ -35,7 +35,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_CLUSTER: Final = 3
@@ -78,16 +78,18 @@ for _command in (
 @admin.command()
 @_data
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
+@RESULT
 def refresh(data_dir: Path, timeout_s: float) -> None:
     """Start a new epoch with the same members and protocol."""
     record = _ordered(data_dir, timeout_s, lambda order: order, lambda _: True)
-    click.echo(f"epoch {record.epoch} has begun")
+    show(_row(record), f"epoch {record.epoch} has begun")
 
 
 @admin.command("force-mode")
 @click.argument("mode", type=click.Choice([*MODES, RELEASE], case_sensitive=False))
 @_data
 @click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
+@RESULT
 def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
     """Run Internet (PBFT) or Datacenter (Raft), and keep that mode until you release it."""
     protocol = MODES.get(mode)
@@ -99,18 +101,19 @@ def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 
     record = _ordered(data_dir, timeout_s, change, lambda record: record.forced == protocol)
     held = "nothing is held" if protocol is None else f"{mode} is held until it is released"
-    click.echo(f"epoch {record.epoch} has begun with {record.protocol}; {held}")
+    show(_row(record), f"epoch {record.epoch} has begun with {record.protocol}; {held}")
     if protocol is not None and record.protocol != protocol:
         click.echo("Raft was given up at the same time: it comes back after a cool-down", err=True)
 
 
 @admin.command()
 @_data
+@JSON_RESULT
 def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis, signer = genesis_of(data_dir), admin_key(data_dir)
     chain = asyncio.run(newest_chain(genesis, data_dir))
-    click.echo(msgspec.json.encode(sign_anchor(genesis, chain.current, signer)).decode())
+    show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
 
 
 @click.command("verify-chain")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dwcp_cli.members import DATA, TIMEOUT, run
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 
 if TYPE_CHECKING:
     from dwcp.wire.records import EpochRecord
@@ -25,7 +25,7 @@ def client() -> None:
 @client.command("list")
 @DATA
 @OUTPUT
-def show(data_dir: Path, output: str) -> None:
+def list_(data_dir: Path, output: str) -> None:
     """Print the names and public keys of the current clients."""
     from dwcp_operator.local.control import newest_record
 
@@ -44,6 +44,7 @@ def show(data_dir: Path, output: str) -> None:
 @click.option("--admin", is_flag=True, help="It may compact, raise alarms, and set rights.")
 @DATA
 @TIMEOUT
+@RESULT
 def add(
     name: str,
     read: tuple[str, ...],
@@ -60,7 +61,7 @@ def add(
     if wanted is not None:
         run(data_dir, _check_rights)
     _change(data_dir, add_client(name, wanted), lambda clients: name in clients, timeout_s)
-    click.echo(f"its files: `dwcp admin client export {name} DIR --data {data_dir}`")
+    say(f"its files: `dwcp admin client export {name} DIR --data {data_dir}`")
 
 
 def _check_rights(layout: Layout) -> None:
@@ -96,6 +97,7 @@ def _check_rights(layout: Layout) -> None:
 @click.argument("name")
 @DATA
 @TIMEOUT
+@RESULT
 def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
     """Revoke a client: from one log entry on, no member accepts its key."""
     from dwcp_operator.local.manifest_edits import revoke_client
@@ -107,6 +109,7 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 @click.argument("name")
 @DATA
 @TIMEOUT
+@RESULT
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a client a new key with the same rights, and revoke the old one."""
     from dwcp_operator.local.control import newest_record
@@ -125,11 +128,13 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 @click.argument("name")
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @DATA
+@RESULT
 def export(name: str, directory: Path, data_dir: Path) -> None:
     """Write a client's key and the genesis to DIRECTORY, to use with `--data` elsewhere."""
     from dwcp_operator.local.control import export_client
 
     run(data_dir, lambda layout: export_client(layout, name, directory))
+    show({"name": name, "directory": str(directory)}, f"The files of {name} are in {directory}.")
 
 
 def _change(
@@ -148,4 +153,5 @@ def _change(
         )
 
     record = run(data_dir, work)
-    click.echo(f"epoch {record.epoch}: {', '.join(one.name for one in record.clients)}")
+    names = [one.name for one in record.clients]
+    show({"epoch": record.epoch, "clients": names}, f"epoch {record.epoch}: {', '.join(names)}")

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp.wire.modes import describe_network
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, Lock
@@ -122,6 +122,7 @@ def _fail(message: str, code: int) -> NoReturn:
     help="Where programs written for etcd reach the cluster, on localhost.",
 )
 @click.option("--allow-test-strategies", is_flag=True, hidden=True)
+@RESULT
 def up(
     file: Path | None,
     data_dir: Path,
@@ -141,7 +142,7 @@ def up(
     # With --data, a missing directory is more likely a typo or a disk that is not mounted.
     source = click.get_current_context().get_parameter_source("data_dir")
     if file is None and source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
-        click.echo(f"Creating a cluster with four members in {data_dir}.")
+        say(f"Creating a cluster with four members in {data_dir}.")
         file = DEFAULT_MANIFEST
     try:
         layout, lock = _prepare(file, data_dir)
@@ -196,7 +197,7 @@ def _change(file: Path, data_dir: Path, timeout_s: float) -> None:
         status = follow(layout, generation, timeout_s, _event)
     except LocalError as error:
         _fail(str(error), EXIT_REFUSED)
-    click.echo(f"The cluster runs as {file} asks. {status.mode_reason}.")
+    show(status.manifest(), f"The cluster runs as {file} asks. {status.mode_reason}.")
 
 
 def _manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
@@ -237,28 +238,28 @@ def _detach(
     _print_up(layout, status)
     if gateway_port is not None:
         if wait_gateway(layout, gateway_port):
-            click.echo(f"etcd's clients can use http://127.0.0.1:{gateway_port}: etcdctl put a b")
-            click.echo(f"Console: http://127.0.0.1:{gateway_port}/console/")
+            say(f"etcd's clients can use http://127.0.0.1:{gateway_port}: etcdctl put a b")
+            say(f"Console: http://127.0.0.1:{gateway_port}/console/")
         else:
-            click.echo(
+            say(
                 f"No gateway for etcd's clients runs on port {gateway_port}: see "
                 f"{layout.supervisor_log}, or choose another port with --gateway"
             )
-    click.echo(f"The supervisor runs in the background (pid {supervisor.pid}).")
+    say(f"The supervisor runs in the background (pid {supervisor.pid}).")
 
 
 def _event(line: str) -> None:
     from datetime import datetime
 
-    click.echo(f"{datetime.now().astimezone():%H:%M:%S}  {line}")
+    say(f"{datetime.now().astimezone():%H:%M:%S}  {line}")
 
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
     from dwcp_operator.local.control import members_tree
 
-    click.echo(_table(members_tree(layout, status)))
+    show(status.manifest(), _table(members_tree(layout, status)))
     data = _shown(layout.root)
-    click.echo(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
+    say(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
 
 
 def _shown(path: Path) -> Path:
@@ -273,6 +274,7 @@ def _shown(path: Path) -> Path:
 
 @click.command()
 @_data_option
+@RESULT
 def down(data_dir: Path) -> None:
     """Stop the cluster on this machine; its data stays."""
     from dwcp_operator.local.control import down as stop
@@ -280,11 +282,14 @@ def down(data_dir: Path) -> None:
     layout = _open(data_dir)
     stopped = stop(layout)
     for sentence in stopped:
-        click.echo(sentence)
+        say(sentence)
     if not stopped:
-        click.echo(f"nothing runs in {data_dir}")
+        show({"stopped": False}, f"nothing runs in {data_dir}")
     else:
-        click.echo(f"The data stays: bring it up again with `dwcp up --data {data_dir}`.")
+        show(
+            {"stopped": True},
+            f"The data stays: bring it up again with `dwcp up --data {data_dir}`.",
+        )
 
 
 def _open(data_dir: Path) -> Layout:

@@ -23,6 +23,7 @@ from dwcp.documents.doc import Doc
 from dwcp.documents.file import DocumentFileBusy, DocumentFileError
 from dwcp.wire.gossip import sign_read_token
 from dwcp_cli.data import EXIT_NO_CLUSTER, EXIT_REFUSED
+from dwcp_cli.output import JSON_RESULT, RESULT, show
 
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
@@ -75,17 +76,18 @@ def doc() -> None:
 @click.argument("name")
 @click.option("--offline", is_flag=True, help="Show the local copy, without connecting.")
 @options
+@JSON_RESULT
 def get(
     name: str, *, offline: bool, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Print document NAME as JSON, as f+1 members show it."""
+    """Print document NAME, as f+1 members show it."""
 
     async def run(client: Client) -> None:
         found = client.doc(name)
         if not offline:
             await found.synced(int(timeout_s * 1000))
             await found.follow_strategies()
-        click.echo(json.dumps(found.view(), ensure_ascii=False, indent=2))
+        show(found.view(), indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
 
@@ -102,6 +104,7 @@ def get(
 @click.option("--remove", "removes", multiple=True, metavar="PATH", help="Remove a key of a map.")
 @click.option("--offline", is_flag=True, help="Save locally; the next command sends it.")
 @options
+@RESULT
 def edit(
     name: str,
     *,
@@ -136,6 +139,7 @@ def edit(
 @click.argument("name")
 @click.option("--count", type=click.IntRange(min=1), help="Exit after this many versions.")
 @options
+@JSON_RESULT
 def watch(
     name: str, *, count: int | None, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
@@ -144,7 +148,7 @@ def watch(
     async def run(client: Client) -> None:
         left = count
         async for change in client.doc(name).changes():
-            click.echo(json.dumps(change.view, ensure_ascii=False))
+            show(change.view)
             left = None if left is None else left - 1
             if left == 0:
                 return
@@ -158,6 +162,7 @@ def watch(
 @doc.command(epilog=EPILOG)
 @click.argument("name")
 @options
+@JSON_RESULT
 def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
     """Print the conflicts of document NAME: concurrent values that are not resolved yet."""
 
@@ -171,7 +176,7 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
             ]
             line = {"path": "/".join(conflict.path), "values": values, "base": conflict.base}
             line["strategy"] = found.strategy(conflict.path)
-            click.echo(json.dumps(line, ensure_ascii=False))
+            show(line)
 
     _with_client(data_dir, timeout_s, via, run)
 
@@ -179,21 +184,23 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
 @doc.command(epilog=EPILOG)
 @click.argument("name")
 @options
+@JSON_RESULT
 def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print one member's conflict history of document NAME, as JSON.
+    """Print one member's conflict history of document NAME.
 
     Shows open conflicts, how and how fast the others were resolved, and each strategy's share.
     """
 
     async def run(client: Client) -> None:
         told = await client.doc(name).told()
-        click.echo(json.dumps(told, ensure_ascii=False, indent=2))
+        show(told, indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
 
 
 @doc.command(epilog=EPILOG)
 @options
+@JSON_RESULT
 def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
     """Print the agreed conflict strategies, one line of JSON each."""
 
@@ -202,7 +209,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
         for rule in settings.rules:
             said = {key: value for key, value in msgspec.structs.asdict(rule).items() if value}
             said["priorities"] = {one.client: one.priority for one in rule.priorities}
-            click.echo(json.dumps(said, ensure_ascii=False))
+            show(said)
 
     _with_client(data_dir, timeout_s, via, run)
 
@@ -212,6 +219,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 @click.argument("path")
 @click.argument("value", metavar="JSON")
 @options
+@RESULT
 def settle(
     name: str, path: str, value: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
@@ -230,6 +238,7 @@ def settle(
 @doc.command()
 @click.argument("name", default="")
 @options
+@RESULT
 def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
     """Print an Authorization header that reads document NAME as JSON for an hour.
 
@@ -242,7 +251,10 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
         _end(EXIT_NO_CLUSTER, str(error))
     expires_ms = (int(time.time()) + TOKEN_S) * 1000
     made = sign_read_token(found.genesis.record.hash(), name, expires_ms, found.key)
-    click.echo(f"Authorization: {made.header()}")
+    show(
+        {"authorization": made.header(), "expires_ms": expires_ms},
+        f"Authorization: {made.header()}",
+    )
 
 
 async def _until_safe(found: Doc, timeout_s: float) -> None:
@@ -251,9 +263,9 @@ async def _until_safe(found: Doc, timeout_s: float) -> None:
         if timeout_s:
             await found.safe(int(timeout_s * 1000))
     except errors.TimedOut as error:
-        click.echo("local")
+        show({"status": "local"}, "local")
         _end(EXIT_LOCAL, str(error))
-    click.echo(found.status)
+    show({"status": found.status}, found.status)
 
 
 def _edits(said: dict[str, tuple[str, ...]]) -> list[Edit]:

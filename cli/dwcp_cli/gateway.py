@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
+from dwcp_cli.output import RESULT, show
+
 if TYPE_CHECKING:
     from dwcp.certificates import TlsFiles
     from dwcp.console.monitor import Status
@@ -300,6 +302,7 @@ def _status_in(data_dir: Path) -> Status:
 @click.argument("name")
 @click.option("--client", required=True, help="The client whose permissions the user gets.")
 @click.option("--certificate", is_flag=True, help="No password: the user has a certificate.")
+@RESULT
 def gateway_user(name: str, client: str, certificate: bool) -> None:
     """Print a line for the gateway's user file. Prompts for the password, or reads stdin."""
     from dwcp.gateway.logins import BadUsersError, User, read_users
@@ -311,7 +314,7 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
         read_users(line, {client})
     except BadUsersError as error:
         raise click.UsageError(str(error)) from None
-    click.echo(line)
+    show({"name": name, "client": client, "line": line}, line)
 
 
 def _password() -> str:

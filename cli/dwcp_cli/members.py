@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import click
 
+from dwcp_cli.output import RESULT, say, show
+
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout
     from dwcp_operator.resource.cluster import ClusterStatus
@@ -45,6 +47,7 @@ TIMEOUT: Final = click.option(
 @click.argument("count", type=click.IntRange(min=1))
 @DATA
 @TIMEOUT
+@RESULT
 def add(count: int, data_dir: Path, timeout_s: float) -> None:
     """Add COUNT new members. They copy the state first, then join all at once."""
     _change_members(data_dir, (), count, timeout_s)
@@ -54,6 +57,7 @@ def add(count: int, data_dir: Path, timeout_s: float) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @DATA
 @TIMEOUT
+@RESULT
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Remove members permanently. Their keys are erased, and their names are never reused."""
     _change_members(data_dir, names, -len(names), timeout_s)
@@ -63,6 +67,7 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @DATA
 @TIMEOUT
+@RESULT
 def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Replace members with new ones, for example after a disk failure."""
     _change_members(data_dir, names, 0, timeout_s)
@@ -72,6 +77,7 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @click.argument("name")
 @DATA
 @TIMEOUT
+@RESULT
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a member a new identity key. The old one is erased once the next epoch is settled."""
     from dwcp_operator.local import control, manifest_edits
@@ -81,7 +87,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
         before = control.newest_record(layout).members
         manifest_edits.edit(layout, manifest_edits.rotate_member_key(name))
         control.wait_for_record(layout, lambda record: record.members != before, timeout_s)
-        return control.follow(layout, 0, timeout_s, click.echo)
+        return control.follow(layout, 0, timeout_s, say)
 
     _print_epoch(run(data_dir, work))
 
@@ -97,6 +103,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 )
 @DATA
 @TIMEOUT
+@RESULT
 def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: float) -> None:
     """Change the number of members: 4, 7, 10, ... (with spec.trust Crash: 1, 3 or 5)."""
     from dwcp_operator.local import manifest_edits
@@ -118,6 +125,7 @@ def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: fl
 @click.command()
 @DATA
 @TIMEOUT
+@RESULT
 def restart(data_dir: Path, timeout_s: float) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 
@@ -127,7 +135,7 @@ def restart(data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local import manifest_edits
 
     status = change(data_dir, manifest_edits.restart, timeout_s)
-    click.echo(f"All {status.replicas} members were restarted; view {status.view}.")
+    show(status.manifest(), f"All {status.replicas} members were restarted; view {status.view}.")
 
 
 def change(
@@ -138,7 +146,7 @@ def change(
 
     def work(layout: Layout) -> ClusterStatus:
         generation = manifest_edits.edit(layout, edit)
-        return control.follow(layout, generation, timeout_s, click.echo)
+        return control.follow(layout, generation, timeout_s, say)
 
     return run(data_dir, work)
 
@@ -166,7 +174,10 @@ def _check_names(tree: dict[str, Any], names: tuple[str, ...]) -> None:
 
 
 def _print_epoch(status: ClusterStatus) -> None:
-    click.echo(f"epoch {status.epoch}: {', '.join(member.name for member in status.members)}")
+    show(
+        status.manifest(),
+        f"epoch {status.epoch}: {', '.join(member.name for member in status.members)}",
+    )
 
 
 def run(data_dir: Path, work: Callable[[Layout], Result]) -> Result:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import click
@@ -18,14 +20,51 @@ class _Format(click.Choice[str]):
         return super().convert("table" if value in ("simple", "text") else value, param, ctx)
 
 
-OUTPUT: Final = click.option(
+def _remember(context: click.Context, _option: click.Parameter, output: str) -> str:
+    context.meta[__name__] = output
+    return output
+
+
+_option = partial(
+    click.option,
     "-o",
     "--output",
     type=_Format(["table", "json", "yaml"]),
-    default="table",
+    callback=_remember,
     show_default=True,
     help="Output format.",
 )
+OUTPUT: Final = _option(default="table")
+"""Passes the format to the command, as the argument `output`."""
+RESULT: Final = _option(default="table", expose_value=False)
+"""For commands that print only with `show` and `say`."""
+JSON_RESULT: Final = _option(default="json", expose_value=False)
+
+
+def show(data: object, text: str | None = None, *, indent: int | None = None) -> None:
+    """Print a command's result. For people, print `text`, or else a row for each value."""
+    output = click.get_current_context().meta[__name__]
+    if output != "table":
+        click.echo(serialize(data, output, indent=indent))
+    elif text is not None:
+        click.echo(text)
+    else:
+        rows = [("PATH", "VALUE"), *_rows(data, ())]
+        width = max(len(path) for path, _ in rows)
+        click.echo("\n".join(f"{path:<{width}}  {value}" for path, value in rows))
+
+
+def say(text: str) -> None:
+    """Print a step or a hint. With JSON or YAML it goes to stderr, so that stdout can be parsed."""
+    click.echo(text, err=click.get_current_context().meta[__name__] != "table")
+
+
+def _rows(data: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    if isinstance(data, dict) and (data or not path):
+        for key, value in data.items():
+            yield from _rows(value, (*path, key))
+    else:
+        yield "/".join(path), json.dumps(data, ensure_ascii=False)
 
 
 def serialize(data: object, output: str, *, indent: int | None = None) -> str:
@@ -33,7 +72,7 @@ def serialize(data: object, output: str, *, indent: int | None = None) -> str:
 
     Each YAML document starts with `---`, so that a command can print a stream of them.
     """
-    text = json.dumps(data, indent=indent)
+    text = json.dumps(data, indent=indent, ensure_ascii=False)
     if output == "json":
         return text
     import yaml

@@ -27,6 +27,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.output import RESULT, show
 
 EXIT_REFUSED: Final = 1
 EXIT_NO_ANSWER: Final = 4
@@ -75,6 +76,7 @@ class Left:
     metavar="INDEX",
     help="Accept that entries after this index may be lost.",
 )
+@RESULT
 def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
     """Recover a cluster that has permanently lost its quorum, from the surviving members.
 
@@ -100,9 +102,10 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
             f"--lose-above {index}",
         )
     _prepare(data_dir, new_dir, left)
-    click.echo(
+    show(
+        {"index": index, "directory": str(new_dir), "loss": left.loss()},
         f"recovered up to entry {index}: start it with `dwcp up --data {new_dir} "
-        f"-f {new_dir / 'manifest.yaml'}`"
+        f"-f {new_dir / 'manifest.yaml'}`",
     )
 
 

@@ -19,6 +19,8 @@ from typing import Final
 
 import click
 
+from dwcp_cli.output import RESULT, show
+
 COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
 """Of each member's log; the end is kept."""
@@ -53,6 +55,7 @@ data, but names of hosts, clients and members. Look through the files before you
     type=click.Path(path_type=Path, dir_okay=False),
     help="The archive to write.  [default: dwcp-report-TIME.tar.gz]",
 )
+@RESULT
 def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | None) -> None:
     """Collect status, events, logs and versions in one archive for a bug report.
 
@@ -61,7 +64,10 @@ def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | N
     files = of_kubernetes(cluster, namespace) if cluster else of_directory(data_dir)
     target = target or Path(time.strftime("dwcp-report-%Y%m%d-%H%M%S.tar.gz"))
     size = write(target, {**dict(files), "versions.txt": versions()})
-    click.echo(f"{target} ({size / 1024:.0f} KiB). Look through it before you send it.")
+    show(
+        {"file": str(target), "bytes": size},
+        f"{target} ({size / 1024:.0f} KiB). Look through it before you send it.",
+    )
 
 
 def of_directory(data: Path) -> Iterator[tuple[str, str]]:

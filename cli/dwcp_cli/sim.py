@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import OUTPUT, RESULT, serialize, show
 
 if TYPE_CHECKING:
     from dwcp.wire.records import Protocol
@@ -267,6 +267,7 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
 
 @sim.command()
 @click.option("--write", type=click.Path(path_type=Path), help="Write the results to this folder.")
+@RESULT
 def latency(write: Path | None) -> None:
     """Print how long a write takes over long distances, and how many messages it costs."""
     from dwcp_replica.sim import costs
@@ -274,9 +275,14 @@ def latency(write: Path | None) -> None:
     from dwcp_replica.sim.latency_page import picture, table
     from dwcp_replica.sim.page import rewritten
 
-    found, spent = rows(), costs.table(costs.rows())
+    found, counted = rows(), costs.rows()
+    spent = costs.table(counted)
     if write is None:
-        click.echo(f"{table(found)}\n\n{spent}")
+        each = [
+            {"n": n, "load": load, "protocol": protocol, **asdict(cost)}
+            for (n, load, protocol), cost in counted.items()
+        ]
+        show({"latency": list(map(asdict, found)), "costs": each}, f"{table(found)}\n\n{spent}")
         return
     page = write / "latency.md"
     text = rewritten(page.read_text(), "latency", table(found))

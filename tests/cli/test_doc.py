@@ -131,7 +131,7 @@ def test_offline_edits_conflicts_and_mistakes(sessions: Sessions) -> None:
     assert told["strategies"]["Manual"]["waiting"] == 1
     sessions.doc("bob", "get")
     sessions.doc("bob", "settle", "title", '"both"')
-    assert json.loads(sessions.doc("ann", "get")) == {"title": "both"}
+    assert sessions.doc("ann", "get", "-o", "yaml") == "---\ntitle: both\n"
     assert not sessions.doc("ann", "conflicts")
     watched = sessions.doc("ann", "watch", "--count", "2")
     assert json.loads(watched.splitlines()[-1]) == {"title": "both"}

@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import click
 import yaml
 from click.testing import CliRunner
 
-from dwcp_cli.group import dwcp
-from dwcp_cli.output import serialize
+from dwcp_cli.examples import walk
+from dwcp_cli.group import COMMANDS, dwcp
+from dwcp_cli.output import RESULT, say, serialize, show
 
 SITES = Path(__file__).parents[2] / "examples" / "sites.yaml"
+NO_RESULT = {"top", "demo", "completion", "gateway", "console", "migrate proxy", "backup serve"}
+"""Servers, live views and a shell script."""
 
 
 def predict(output: str) -> str:
@@ -33,3 +37,28 @@ def test_several_results_form_a_yaml_stream() -> None:
     results = [{"status": "True", "id": "0012"}, [], {"text": "a\n---\nb\n", "view": None}]
     stream = "\n".join(serialize(result, "yaml") for result in results)
     assert list(yaml.safe_load_all(stream)) == results
+
+
+def test_every_command_with_a_result_has_the_option() -> None:
+    context = click.Context(dwcp)
+    without = {
+        path
+        for name in COMMANDS
+        for path, command in walk(name, dwcp.get_command(context, name))
+        if getattr(command, "invoke_without_command", True)
+        and not any("-o" in option.opts for option in command.params)
+    }
+    assert without <= NO_RESULT
+
+
+def test_steps_do_not_get_into_the_result() -> None:
+    @click.command()
+    @RESULT
+    def command() -> None:
+        say("working")
+        show({"plan": {"title": "é"}, "n": 1})
+
+    done = CliRunner().invoke(command, ["-o", "json"])
+    assert (done.stdout, done.stderr) == ('{"plan": {"title": "é"}, "n": 1}\n', "working\n")
+    table = ["working", "PATH        VALUE", 'plan/title  "é"', "n           1"]
+    assert CliRunner().invoke(command).stdout.splitlines() == table

@@ -8,7 +8,7 @@ import json
 import signal
 import ssl
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import click
 
 from dwcp_cli.gateway import EXIT_ADDRESS, EXIT_NO_CLUSTER, Address, tls_files
+from dwcp_cli.output import RESULT, say, show
 
 if TYPE_CHECKING:
     from dwcp_cli.migrate.copying import Digest
@@ -136,6 +137,7 @@ def _side_options(command: _Command) -> _Command:
 
 
 @click.group(invoke_without_command=True)
+@RESULT
 @_side_options
 @click.pass_context
 def migrate(context: click.Context, sides: Sides) -> None:
@@ -231,6 +233,7 @@ def _control_option(command: _Command) -> _Command:
 
 @migrate.command()
 @_control_option
+@RESULT
 def status(control: tuple[str, int]) -> None:
     """Show which store leads, and whether the other one follows."""
     _show(_ask(control, "GET", "/status"))
@@ -239,6 +242,7 @@ def status(control: tuple[str, int]) -> None:
 @migrate.command()
 @click.argument("percent", type=click.IntRange(0, 100))
 @_control_option
+@RESULT
 def reads(control: tuple[str, int], percent: int) -> None:
     """Let DWCP answer PERCENT of the reads while etcd still leads."""
     _show(_ask(control, "POST", f"/reads?percent={percent}"))
@@ -246,18 +250,20 @@ def reads(control: tuple[str, int], percent: int) -> None:
 
 @migrate.command()
 @_control_option
+@RESULT
 def compare(control: tuple[str, int]) -> None:
     """Compare all keys of both stores by hash."""
     found = _ask(control, "POST", "/compare")
-    for side in ("leader", "follower"):
-        click.echo("{keys:,} keys, SHA-256 {sha256}".format(**found[side]))
+    line = "{keys:,} keys, SHA-256 {sha256}"
+    show(found, "\n".join(line.format(**found[side]) for side in ("leader", "follower")))
     if not found["equal"]:
         _fail(EXIT_REFUSED, "the stores differ: don't cut over")
-    click.echo("Both stores are equal.")
+    say("Both stores are equal.")
 
 
 @migrate.command()
 @_control_option
+@RESULT
 def cut_over(control: tuple[str, int]) -> None:
     """Let DWCP lead. Writes pause for less than a second."""
     _show(_ask(control, "POST", "/cut-over"))
@@ -265,6 +271,7 @@ def cut_over(control: tuple[str, int]) -> None:
 
 @migrate.command()
 @_control_option
+@RESULT
 def roll_back(control: tuple[str, int]) -> None:
     """Let etcd lead and answer everything, as at the start. No write is lost."""
     _show(_ask(control, "POST", "/roll-back"))
@@ -272,6 +279,7 @@ def roll_back(control: tuple[str, int]) -> None:
 
 @migrate.command()
 @_control_option
+@RESULT
 def finish(control: tuple[str, int]) -> None:
     """Stop copying writes to etcd. After that, you can't roll back."""
     _show(_ask(control, "POST", "/finish"))
@@ -294,23 +302,27 @@ def _ask(control: tuple[str, int], method: str, path: str) -> dict[str, Any]:
 
 
 def _show(found: dict[str, Any]) -> None:
+    show(found, "\n".join(_describe(found)))
+
+
+def _describe(found: dict[str, Any]) -> Iterator[str]:
     other = "etcd" if found["leader"] == "DWCP" else "DWCP"
-    click.echo(f"{found['leader']} leads.")
+    yield f"{found['leader']} leads."
     if found["finished"]:
-        click.echo("The migration is finished: etcd isn't changed any more.")
+        yield "The migration is finished: etcd isn't changed any more."
     elif found["following"]:
-        click.echo(f"{other} follows, {found['lag']} revisions behind.")
+        yield f"{other} follows, {found['lag']} revisions behind."
     else:
-        click.echo(f"{other} is being filled: {found['progress']}")
+        yield f"{other} is being filled: {found['progress']}"
     if found["problem"]:
-        click.echo(f"Problem: {found['problem']}")
+        yield f"Problem: {found['problem']}"
     if found["reads_percent"]:
-        click.echo(
+        yield (
             "DWCP answers {reads_percent}% of the reads: {reads_moved:,} so far. {reads_late:,} "
             "were late and {reads_different:,} differed, so etcd answered them.".format(**found)
         )
     if found["pause_ms"]:
-        click.echo(f"At the last change of the leader, writes waited {found['pause_ms']} ms.")
+        yield f"At the last change of the leader, writes waited {found['pause_ms']} ms."
 
 
 # --- copying without a proxy ---------------------------------------------------------------------
@@ -349,9 +361,10 @@ def _say_result(etcd: Digest, dwcp: Digest, leases: int) -> None:
             f"the sides differ: etcd has {etcd.keys:,} keys (SHA-256 {etcd.sha256}), DWCP "
             f"{dwcp.keys:,} ({dwcp.sha256}). Does somebody else write to DWCP? Run this again.",
         )
-    _say(
+    show(
+        {"revision": etcd.revision, "keys": etcd.keys, "leases": leases, "sha256": etcd.sha256},
         f"Both sides are equal at etcd's revision {etcd.revision}: {etcd.keys:,} keys, {leases:,} "
-        f"leases, SHA-256 {etcd.sha256}"
+        f"leases, SHA-256 {etcd.sha256}",
     )
 
 
@@ -366,7 +379,7 @@ async def _report(follower: Follower) -> None:
 
 
 def _say(text: str) -> None:
-    click.echo(f"\r\033[K{text}" if sys.stdout.isatty() else text)
+    say(f"\r\033[K{text}" if sys.stdout.isatty() else text)
 
 
 @asynccontextmanager

@@ -130,4 +130,4 @@ async def steps(directory: Path, source: str) -> None:
         assert await ctl.run("get", "w") == ["w", "x"]
         assert "run `dwcp migrate cut-over` first" in await step("finish", code=1)
         await step("cut-over")
-        assert "finished" in await step("finish")
+        assert "finished: true" in await step("finish", "-o", "yaml")
