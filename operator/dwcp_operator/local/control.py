@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, read_directory
 from dwcp.errors import BadCluster
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
 from dwcp_operator.local.files import last_lines, replace_file, rotate
@@ -156,9 +158,17 @@ async def run_here(
             available.set()
             on_available(status)
 
+    def log(line: str) -> None:
+        """Also keep the event for `dwcp top` and `dwcp report`, unless the disk is full."""
+        with suppress(OSError), layout.supervisor_log.open("a") as file:
+            file.write(f"{utc_now()} {line}\n")
+        emit(line)
+
+    rotate(layout.supervisor_log, size_max=LOG_BYTES_MAX)
+    layout.supervisor_log.touch()
     supervisor = Supervisor(
         layout,
-        emit=emit,
+        emit=log,
         on_status=on_status,
         allow_strategies=allow_strategies,
         gateway_port=gateway_port,

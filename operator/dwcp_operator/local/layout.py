@@ -108,7 +108,7 @@ class Layout:
         self.epochs = root / "epochs.msgpack"
         """The epoch records after genesis, as far as they were seen and verified."""
         self.supervisor_log = root / "supervisor.log"
-        """The log of a background supervisor."""
+        """The supervisor's events."""
         self.supervisor_file = root / "supervisor.json"
         """Process id and start time of the supervisor."""
         self.gateway_file = root / "gateway.json"
