@@ -36,6 +36,7 @@ from dwcp.wire.records import (
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
 from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
+from dwcp_cli.progress import progress
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_CLUSTER: Final = 3
@@ -169,7 +170,8 @@ def _ordered(data_dir: Path, timeout_s: float, change: Change, fits: Fits) -> Ep
     """The record of the epoch that begins with this order."""
     genesis, signer = genesis_of(data_dir), admin_key(data_dir)
     known, trust = known_of(data_dir), _trust(data_dir)
-    record = asyncio.run(order_epoch(genesis, signer, timeout_s, change, fits, known, trust))
+    with progress("waiting for the next epoch", timeout_s, at_most=True):
+        record = asyncio.run(order_epoch(genesis, signer, timeout_s, change, fits, known, trust))
     if record is None:
         _fail(EXIT_NO_ANSWER, f"no epoch began within {timeout_s:g} s: check `dwcp status`")
     return record

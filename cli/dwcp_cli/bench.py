@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp.client import Client
@@ -79,12 +80,14 @@ class Load:
         """Fill the keys if there will be reads, then load the cluster; the seconds measured."""
         await client.put(PREFIX, b"", timeout_ms=OPERATION_MS_MAX)  # the cluster answers
         if READ_SHARE[self.kind] > 0:
-            await self._fill(client)
+            with progress("writing the keys"):
+                await self._fill(client)
         began_s = time.perf_counter() + self.warmup_s
         end_s = began_s + self.seconds
-        async with asyncio.TaskGroup() as tasks:
-            for number in range(self.clients):
-                tasks.create_task(self._one(client, random.Random(number), began_s, end_s))  # noqa: S311 no secret
+        with progress("measuring", self.warmup_s + self.seconds):
+            async with asyncio.TaskGroup() as tasks:
+                for number in range(self.clients):
+                    tasks.create_task(self._one(client, random.Random(number), began_s, end_s))  # noqa: S311 no secret
         return self.seconds
 
     async def _fill(self, client: Client) -> None:

@@ -11,6 +11,7 @@ import click
 
 from dwcp_cli.members import DATA, TIMEOUT, run
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp.wire.records import EpochRecord
@@ -152,6 +153,7 @@ def _change(
             layout, lambda record: done({c.name: c.key for c in record.clients}), timeout_s
         )
 
-    record = run(data_dir, work)
+    with progress("waiting for the next epoch", timeout_s, at_most=True):
+        record = run(data_dir, work)
     names = [one.name for one in record.clients]
     show({"epoch": record.epoch, "clients": names}, f"epoch {record.epoch}: {', '.join(names)}")

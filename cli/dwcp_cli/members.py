@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import click
 
 from dwcp_cli.output import RESULT, say, show
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout
@@ -86,7 +87,8 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
         _check_names(asyncio.run(control.look(layout)), (name,))
         before = control.newest_record(layout).members
         manifest_edits.edit(layout, manifest_edits.rotate_member_key(name))
-        control.wait_for_record(layout, lambda record: record.members != before, timeout_s)
+        with progress("waiting for the next epoch", timeout_s, at_most=True):
+            control.wait_for_record(layout, lambda record: record.members != before, timeout_s)
         return control.follow(layout, 0, timeout_s, say)
 
     _print_epoch(run(data_dir, work))

@@ -28,6 +28,7 @@ from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
 from dwcp_cli.output import RESULT, show
+from dwcp_cli.progress import progress
 
 EXIT_REFUSED: Final = 1
 EXIT_NO_ANSWER: Final = 4
@@ -88,7 +89,8 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
         _fail(EXIT_REFUSED, f"{new_dir} is not empty: name a new directory with --to")
     new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        left = asyncio.run(_survivors(genesis, known_of(data_dir), admin, new_dir))
+        with progress("copying from the survivors"):
+            left = asyncio.run(_survivors(genesis, known_of(data_dir), admin, new_dir))
     except fetch_backup.NotTakenError as error:
         new_dir.rmdir()
         _fail(EXIT_NO_ANSWER, str(error))

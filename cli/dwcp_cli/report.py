@@ -20,6 +20,7 @@ from typing import Final
 import click
 
 from dwcp_cli.output import RESULT, show
+from dwcp_cli.progress import progress
 
 COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
@@ -63,7 +64,9 @@ def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | N
     """
     files = of_kubernetes(cluster, namespace) if cluster else of_directory(data_dir)
     target = target or Path(time.strftime("dwcp-report-%Y%m%d-%H%M%S.tar.gz"))
-    size = write(target, {**dict(files), "versions.txt": versions()})
+    with progress("collecting"):
+        texts = {**dict(files), "versions.txt": versions()}
+    size = write(target, texts)
     show(
         {"file": str(target), "bytes": size},
         f"{target} ({size / 1024:.0f} KiB). Look through it before you send it.",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dwcp_cli.output import OUTPUT, RESULT, serialize, show
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp.wire.records import Protocol
@@ -201,7 +202,8 @@ def campaign(
     def enough(runs: int) -> bool:
         return runs > 0 and time.monotonic() - began_s >= seconds
 
-    summary = run(first, enough, failed, n, operations, protocol, brief=short)
+    with progress("simulating", seconds):
+        summary = run(first, enough, failed, n, operations, protocol, brief=short)
     spent_s = time.monotonic() - began_s
     shown = asdict(summary) | {
         "seconds": round(spent_s, 1),
@@ -250,7 +252,8 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
 
     for name in only or PLANTED:
         bug_s = time.monotonic()
-        caught = hunt(PLANTED[name], is_late)
+        with progress(f"bug {len(found) + 1} of {len(only or PLANTED)}", seconds, at_most=True):
+            caught = hunt(PLANTED[name], is_late)
         caught = replace(caught, seconds=round(time.monotonic() - bug_s, 2))
         found.append(caught)
         if output == "table":
@@ -275,7 +278,8 @@ def latency(write: Path | None) -> None:
     from dwcp_replica.sim.latency_page import picture, table
     from dwcp_replica.sim.page import rewritten
 
-    found, counted = rows(), costs.rows()
+    with progress("simulating"):
+        found, counted = rows(), costs.rows()
     spent = costs.table(counted)
     if write is None:
         each = [
@@ -325,7 +329,8 @@ def explore(
             delays_max=bound.delays_max if delays is None else delays,
             states_max=states or bound.states_max,
         )
-        found = run(name, bound)
+        with progress(f"exploring {name}"):
+            found = run(name, bound)
         broken = broken or bool(found.violation)
         if output != "table":
             seconds = round(time.monotonic() - began_s, 1)

@@ -18,6 +18,7 @@ import click
 
 from dwcp_cli.gateway import EXIT_ADDRESS, EXIT_NO_CLUSTER, Address, tls_files
 from dwcp_cli.output import RESULT, say, show
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp_cli.migrate.copying import Digest
@@ -253,7 +254,8 @@ def reads(control: tuple[str, int], percent: int) -> None:
 @RESULT
 def compare(control: tuple[str, int]) -> None:
     """Compare all keys of both stores by hash."""
-    found = _ask(control, "POST", "/compare")
+    with progress("comparing"):
+        found = _ask(control, "POST", "/compare")
     line = "{keys:,} keys, SHA-256 {sha256}"
     show(found, "\n".join(line.format(**found[side]) for side in ("leader", "follower")))
     if not found["equal"]:
@@ -346,7 +348,10 @@ async def _copy(sides: Sides) -> None:
                 following.result()  # raises why
             revision, own_revision = follower.revision, follower.own_revision
             _say("comparing both sides")
-            ours, theirs = await asyncio.gather(digest(etcd, revision), digest(dwcp, own_revision))
+            with progress("comparing"):
+                ours, theirs = await asyncio.gather(
+                    digest(etcd, revision), digest(dwcp, own_revision)
+                )
         finally:
             for task in (following, reporting):
                 task.cancel()

@@ -280,10 +280,11 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
 def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> ClusterStatus:
     """Wait until a running cluster is as this generation of its manifest asks.
 
-    `emit` gets a line for each new step. Raises StartFailedError after `timeout_s`, or when the
-    supervisor ends.
+    `emit` gets a line with the time left for each new step, and every few seconds. Raises
+    StartFailedError after `timeout_s`, or when the supervisor ends.
     """
-    deadline, said = time.monotonic() + timeout_s, ""
+    began = report_at = time.monotonic()
+    deadline, said = began + timeout_s, ""
     while time.monotonic() < deadline:
         status = read_status(layout)
         if status and status.conditions and status.observed_generation >= generation:
@@ -291,13 +292,23 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
             doing, settled = found["Progressing"], found["ModeSettled"]
             if doing.status == "False" and settled.status == "True":
                 return status
-            if doing.message != said:
-                said = doing.message
-                emit(said)
+            step, now = (settled if doing.status == "False" else doing).message, time.monotonic()
+            if step != said or now >= report_at:
+                said, report_at = step, now + PROGRESS_S
+                emit(f"{step} ({_time_left(status, now - began, deadline - now)})")
         elif find_supervisor(read_supervisor(layout)) is None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
     raise StartFailedError(_goes_on(layout, timeout_s))
+
+
+def _time_left(status: ClusterStatus, spent_s: float, limit_s: float) -> str:
+    """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
+    revision, count = status.upgrade and status.upgrade.revision, len(status.members)
+    done = sum(m.ready and m.revision == revision for m in status.members)
+    if done and any(m.revision not in (None, revision) for m in status.members):
+        return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
+    return f"timeout in {limit_s:.0f} s"
 
 
 def _goes_on(layout: Layout, timeout_s: float) -> str:
