@@ -35,6 +35,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
+from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
 from dwcp_cli.progress import progress
 
@@ -170,7 +171,10 @@ def _ordered(data_dir: Path, timeout_s: float, change: Change, fits: Fits) -> Ep
     """The record of the epoch that begins with this order."""
     genesis, signer = genesis_of(data_dir), admin_key(data_dir)
     known, trust = known_of(data_dir), _trust(data_dir)
-    with progress("waiting for the next epoch", timeout_s, at_most=True):
+    with (
+        if_interrupted(CHANGE_CONTINUES),
+        progress("waiting for the next epoch", timeout_s, at_most=True),
+    ):
         record = asyncio.run(order_epoch(genesis, signer, timeout_s, change, fits, known, trust))
     if record is None:
         _fail(EXIT_NO_ANSWER, f"no epoch began within {timeout_s:g} s: check `dwcp status`")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.members import DATA, TIMEOUT, run
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 from dwcp_cli.progress import progress
@@ -134,7 +135,8 @@ def export(name: str, directory: Path, data_dir: Path) -> None:
     """Write a client's key and the genesis to DIRECTORY, to use with `--data` elsewhere."""
     from dwcp_operator.local.control import export_client
 
-    run(data_dir, lambda layout: export_client(layout, name, directory))
+    with uninterrupted():
+        run(data_dir, lambda layout: export_client(layout, name, directory))
     show({"name": name, "directory": str(directory)}, f"The files of {name} are in {directory}.")
 
 

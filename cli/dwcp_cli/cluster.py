@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp.wire.modes import describe_network
+from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 
 if TYPE_CHECKING:
@@ -194,7 +195,8 @@ def _change(file: Path, data_dir: Path, timeout_s: float) -> None:
     layout = Layout(data_dir.absolute())
     try:
         generation = apply(layout, _manifest(file, data_dir))
-        status = follow(layout, generation, timeout_s, _event)
+        with if_interrupted(CHANGE_CONTINUES):
+            status = follow(layout, generation, timeout_s, _event)
     except LocalError as error:
         _fail(str(error), EXIT_REFUSED)
     show(status.manifest(), f"The cluster runs as {file} asks. {status.mode_reason}.")
@@ -221,7 +223,7 @@ def _detach(
     *,
     allow_strategies: bool,
 ) -> None:
-    from dwcp_operator.local.control import start_detached, wait_available, wait_gateway
+    from dwcp_operator.local.control import down, start_detached, wait_available, wait_gateway
     from dwcp_operator.local.errors import LocalError
 
     supervisor = start_detached(
@@ -233,7 +235,10 @@ def _detach(
     except LocalError as error:
         _fail(str(error), EXIT_REFUSED)
     except KeyboardInterrupt:
-        supervisor.terminate()
+        with uninterrupted():
+            click.echo("\nStopping the members. The data stays.", err=True)
+            supervisor.terminate()
+            down(layout)
         raise
     _print_up(layout, status)
     if gateway_port is not None:
@@ -280,7 +285,8 @@ def down(data_dir: Path) -> None:
     from dwcp_operator.local.control import down as stop
 
     layout = _open(data_dir)
-    stopped = stop(layout)
+    with uninterrupted():
+        stopped = stop(layout)
     for sentence in stopped:
         say(sentence)
     if not stopped:

@@ -17,6 +17,7 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp.results import DeleteResult, Header, PutResult, RangeResult
 from dwcp.wire.operations import KeyValue
+from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_REFUSED: Final = 1
@@ -27,6 +28,7 @@ EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 4 no answer, nothing was "
     "sent; 5 unknown whether it was executed."
 )
+MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 
 _T = TypeVar("_T")
 
@@ -95,6 +97,7 @@ def options(command: _Command) -> _Command:
 @click.option("--lease", type=LEASE_ID, default="0", help="Attach it to this lease (hexadecimal).")
 @click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
 @options
+@if_interrupted(MAY_BE_EXECUTED)
 def put(
     key: str,
     value: str,
@@ -143,6 +146,7 @@ def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @click.option("--prev-kv", is_flag=True, help="Print the pairs that were deleted.")
 @options
+@if_interrupted(MAY_BE_EXECUTED)
 def delete(
     key: str, *, prefix: bool, prev_kv: bool, data_dir: Path, output: str, timeout_s: float
 ) -> None:

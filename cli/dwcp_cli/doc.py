@@ -23,6 +23,7 @@ from dwcp.documents.doc import Doc
 from dwcp.documents.file import DocumentFileBusy, DocumentFileError
 from dwcp.wire.gossip import sign_read_token
 from dwcp_cli.data import EXIT_NO_CLUSTER, EXIT_REFUSED
+from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.output import JSON_RESULT, RESULT, show
 
 EXIT_LOCAL: Final = 6
@@ -30,6 +31,7 @@ EPILOG: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 6 kept here, and not yet "
     "confirmed by f+1 members: it is sent again by the next command."
 )
+MAY_BE_SAVED: Final = "If the edit was saved, the next command sends it: see `dwcp doc get`."
 TOKEN_S: Final = 3600
 LOCK_AGAIN_S: Final = 0.05
 LOOK_S_MAX: Final = 3.0
@@ -105,6 +107,7 @@ def get(
 @click.option("--offline", is_flag=True, help="Save locally; the next command sends it.")
 @options
 @RESULT
+@if_interrupted(MAY_BE_SAVED)
 def edit(
     name: str,
     *,
@@ -154,7 +157,8 @@ def watch(
                 return
 
     try:
-        _with_client(data_dir, timeout_s, via, run, keep=False)
+        with suppress(KeyboardInterrupt):
+            _with_client(data_dir, timeout_s, via, run, keep=False)
     except BrokenPipeError:  # the reader closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -220,6 +224,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 @click.argument("value", metavar="JSON")
 @options
 @RESULT
+@if_interrupted(MAY_BE_SAVED)
 def settle(
     name: str, path: str, value: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
@@ -389,8 +394,6 @@ def _with_client(
         _end(EXIT_REFUSED, str(error))
     except (BadEdit, BadValue, Refused, OutboxFull) as error:
         _end(EXIT_REFUSED, str(error))
-    except KeyboardInterrupt:
-        sys.exit(0)
 
 
 def _end(code: int, message: str) -> NoReturn:

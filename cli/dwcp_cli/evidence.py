@@ -23,6 +23,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.peer import Evidence
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
+from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_PROVES_NOTHING: Final = 1
@@ -52,7 +53,8 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: st
     if export is not None:
         records = records_file(chain.certified)
         told = {"format": FORMAT, "records": base64.b64encode(records).decode(), "proofs": checked}
-        export.write_text(json.dumps(told, indent=1) + "\n")
+        with uninterrupted():
+            export.write_text(json.dumps(told, indent=1) + "\n")
         click.echo(f"{len(checked)} proofs written to {export}", err=True)
     _show(checked, output)
 

@@ -11,6 +11,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from dwcp_cli.examples import add_examples
+from dwcp_cli.interrupt import if_interrupted
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,11 @@ class LazyGroup(click.Group):
         assert isinstance(command, click.Command), f"{lazy} is not a command"
         add_examples(cmd_name, command)
         return command
+
+    def invoke(self, ctx: click.Context) -> object:
+        """Run a command."""
+        with if_interrupted():
+            return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list without loading any command."""

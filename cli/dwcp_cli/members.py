@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import click
 
+from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -195,7 +196,8 @@ def run(data_dir: Path, work: Callable[[Layout], Result]) -> Result:
     except (LocalError, ManifestError) as error:
         _fail(str(error), EXIT_NO_CLUSTER)
     try:
-        return work(layout)
+        with if_interrupted(CHANGE_CONTINUES):
+            return work(layout)
     except (LocalError, NoFreePortsError, KeyFileError) as error:
         _fail(str(error), EXIT_REFUSED)
 

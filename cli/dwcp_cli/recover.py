@@ -27,6 +27,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
@@ -94,6 +95,9 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
     except fetch_backup.NotTakenError as error:
         new_dir.rmdir()
         _fail(EXIT_NO_ANSWER, str(error))
+    except KeyboardInterrupt:
+        shutil.rmtree(new_dir)  # it was empty, and the next attempt needs it empty again
+        raise
     index = left.best.origin.index
     if lose_above != index:
         left.best.path.unlink()
@@ -103,7 +107,8 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
             f"{left.loss()}. Nothing was changed. To accept that, run it again with "
             f"--lose-above {index}",
         )
-    _prepare(data_dir, new_dir, left)
+    with uninterrupted():
+        _prepare(data_dir, new_dir, left)
     show(
         {"index": index, "directory": str(new_dir), "loss": left.loss()},
         f"recovered up to entry {index}: start it with `dwcp up --data {new_dir} "

@@ -19,6 +19,7 @@ from typing import Final
 
 import click
 
+from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
@@ -66,7 +67,8 @@ def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | N
     target = target or Path(time.strftime("dwcp-report-%Y%m%d-%H%M%S.tar.gz"))
     with progress("collecting"):
         texts = {**dict(files), "versions.txt": versions()}
-    size = write(target, texts)
+    with uninterrupted():
+        size = write(target, texts)
     show(
         {"file": str(target), "bytes": size},
         f"{target} ({size / 1024:.0f} KiB). Look through it before you send it.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,8 @@ def watch(
                     return
 
     try:
-        with_client(data_dir, timeout_s, run)
+        with suppress(KeyboardInterrupt):
+            with_client(data_dir, timeout_s, run)
     except BrokenPipeError:  # whoever read this has gone; nothing is left to be said
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 

@@ -9,7 +9,7 @@ import signal
 import ssl
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import click
 
 from dwcp_cli.gateway import EXIT_ADDRESS, EXIT_NO_CLUSTER, Address, tls_files
+from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -287,6 +288,7 @@ def finish(control: tuple[str, int]) -> None:
     _show(_ask(control, "POST", "/finish"))
 
 
+@if_interrupted("The proxy continues a step that has begun: see `dwcp migrate status`.")
 def _ask(control: tuple[str, int], method: str, path: str) -> dict[str, Any]:
     connection = http.client.HTTPConnection(*control, timeout=CONTROL_S)
     try:
@@ -420,7 +422,7 @@ def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
         raise click.UsageError("--from is required, such as --from https://etcd:2379")
     try:
         with (
-            suppress(KeyboardInterrupt),
+            if_interrupted("The copy is not complete. Run the same command again to continue."),
             asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
         ):
             runner.run(work)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from dwcp_cli.interrupt import EXIT_INTERRUPTED
 from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from dwcp_operator.resource.cluster import DWCPCluster
 
 EXIT_BROKEN: Final = 1
-EXIT_INTERRUPTED: Final = 130
 NAME: Final = "torture"
 
 

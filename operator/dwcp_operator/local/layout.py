@@ -245,7 +245,8 @@ def _check_unused(path: Path) -> None:
         "client.key",
         "clients",
     }
-    if not path.is_dir() or any(p.name not in known for p in path.iterdir()):
+    drafts = {draft.name for draft in path.glob(".*.new")}  # of an interrupted first start
+    if not path.is_dir() or any(p.name not in known | drafts for p in path.iterdir()):
         raise NotADataDirectoryError(
             f"{path} holds something else: name an empty or new directory with --data"
         )
