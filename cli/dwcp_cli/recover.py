@@ -148,7 +148,7 @@ async def _survivors(
         raise fetch_backup.NotTakenError("no survivor sent a valid backup: " + "; ".join(said))
     _refuse_quorum(chain, present, best)
     gone = tuple(m.name for m in chain.current.members if m.name not in present)
-    return Left(tuple(present), gone, best)
+    return Left(tuple(sorted(present)), gone, best)
 
 
 def _further(

@@ -50,7 +50,7 @@ class LocalGateway:
         elif not self._answers and answers(self._port):
             self._answers = True
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
-            self._emit(f"console: http://{ports.LOOPBACK}:{self._port}/console/")
+            self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
     def stop(self) -> None:
         """Ask it to stop, if it runs."""

@@ -1,0 +1,92 @@
+"""The commands of the guides work on Kubernetes, taken from the text of each page."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kube import product
+from kube.conftest import Make
+from kube.product import ROOT, Cluster
+from pages import DOCS, Page, run
+from sandbox.cluster import Sandbox
+
+pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
+
+
+@pytest.fixture
+def tools(sandbox: Sandbox, namespace: str, tmp_path: Path) -> Iterator[dict[str, str]]:
+    """An environment in which kubectl and helm use the sandbox, and this module's namespace."""
+    for name in ("kubectl", "helm"):
+        command = [*sandbox.enter, str(sandbox.programs / name), f"--namespace={namespace}"]
+        (tmp_path / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        (tmp_path / name).chmod(0o755)
+    for name in ("examples", "charts"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    yield {**sandbox.environment(), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    product.remove_namespace(sandbox, namespace)
+    product.make_namespace(sandbox, namespace)
+
+
+def wait_members(cluster: Cluster, count: int, without: str = "") -> None:
+    def missing() -> str:
+        names = cluster.status().get("membership", {}).get("names", [])
+        return cluster.lacking() if len(names) == count and without not in names else str(names)
+
+    cluster.sandbox.wait_until(missing, 400)
+
+
+def test_tutorial(image: str, tools: dict[str, str], tmp_path: Path) -> None:
+    client = tmp_path / "examples" / "kubernetes-client.yaml"
+    client.write_text(client.read_text().replace("dwcp:0.1.0", image))
+    run(DOCS / "tutorial" / "kubernetes.md", tmp_path, tools)
+
+
+def test_kubernetes(make: Make, image: str, tools: dict[str, str], tmp_path: Path) -> None:
+    with Page("how-to/kubernetes.md", tmp_path, tools) as page:
+        page.own = {
+            "helm install": "helm upgrade --install --reuse-values",  # the sandbox has both charts
+            "registry.example/dwcp": image.rpartition(":")[0],
+        }
+        page.run("helm install dwcp-crds", "helm install dwcp-operator")
+        assert "quickstart" in page.run("kubectl apply", "kubectl wait", "kubectl get")
+        page.sh("kubectl delete dwcp quickstart")
+
+        demo = make("demo", upgrade={"settleTime": "0s"})
+        wait_members(demo, 4)
+        page.run(
+            "kubectl annotate dwcpcluster demo --overwrite rotate-client",
+            "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/restart",
+            "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/rotate-keys",
+            "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/remove-members",
+        )
+        wait_members(demo, 4, without="demo-1")
+        page.run("kubectl annotate dwcpcluster demo dwcp.dev/paused", "kubectl patch")
+        page.inline("kubectl scale")
+        page.own["0123abcd..."] = demo.status()["clusterId"]
+        page.sh("kubectl delete dwcp demo --cascade=foreground")
+        assert "persistentvolumeclaim" in page.inline("kubectl delete pvc")
+
+
+def test_members_and_alerts(
+    sandbox: Sandbox, namespace: str, tools: dict[str, str], tmp_path: Path
+) -> None:
+    cluster = Cluster(sandbox, namespace, "quickstart")
+    with Page("how-to/members.md", tmp_path, tools) as page:
+        page.sh("cp examples/quickstart.yaml cluster.yaml")
+        page.run("kubectl apply")
+        wait_members(cluster, 4)
+        page.run("kubectl annotate")
+        wait_members(cluster, 4, without="quickstart-1")
+        page.run("kubectl scale")
+        wait_members(cluster, 7)
+    with Page("how-to/alerts.md", tmp_path, tools) as page:
+        page.own["CLUSTER"] = cluster.name
+        assert "QuorumAtRisk" in page.run("kubectl get", "kubectl describe")
+        assert "quickstart-0" in page.inline("kubectl get pods")
+        assert "ByzantineFault" in page.inline("kubectl get dwcp CLUSTER")

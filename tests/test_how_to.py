@@ -1,0 +1,164 @@
+"""The commands of the guides work on one machine, taken from the text of each page."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+import pytest
+
+from collector import collecting
+from pages import DOCS, Page, stop, until
+from replica.authority import Authority
+from replica.ports import free_port
+
+pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(900)]
+
+Peer = Callable[[str], Path]
+
+
+@pytest.fixture
+def here(tmp_path: Path) -> Path:
+    shutil.copytree(DOCS.parent / "examples", tmp_path / "examples")
+    shutil.copy(tmp_path / "examples" / "quickstart.yaml", tmp_path / "cluster.yaml")
+    return tmp_path
+
+
+def up(page: Page) -> None:
+    page.callback(page.sh, "dwcp down")
+    page.sh("dwcp up -f cluster.yaml --detach")
+
+
+def with_gateway(page: Page) -> None:
+    """Use a free port instead of etcd's."""
+    port = free_port()
+    page.own["127.0.0.1:2379"] = page.environment["ETCDCTL_ENDPOINTS"] = f"127.0.0.1:{port}"
+    page.environment["DWCP_GATEWAY"] = str(port)
+
+
+def test_console(here: Path) -> None:
+    with Page("how-to/console.md", here) as page:
+        with_gateway(page)
+        page.serve("dwcp up", ready="/console/")
+        assert "<html" in page.sh("curl -sf http://127.0.0.1:2379/console/")
+        assert json.loads(page.sh("dwcp report -o json"))["bytes"]
+
+
+def test_members(here: Path) -> None:
+    with Page("how-to/members.md", here) as page:
+        up(page)
+        page.run("dwcp up", "dwcp admin rotate-key")
+        assert "quickstart-6" in page.run("dwcp admin add").splitlines()[-1]
+        page.run("dwcp admin remove")
+        assert "quickstart-1" not in page.run("dwcp admin replace").splitlines()[-1]
+        page.sh("dwcp put web/title Hello")
+        page.run("dwcp admin client add", "dwcp admin client export")
+        assert "Hello" in page.run("dwcp get")
+        page.run("dwcp admin client rotate-key", "dwcp admin client revoke")
+        assert "warning" not in page.run("dwcp admin anchor", "dwcp verify-chain")
+        assert page.run("dwcp scale").splitlines()[-1].count("quickstart") == 7
+
+
+@pytest.mark.programs
+def test_gateway(here: Path, peer: Peer) -> None:
+    Authority(here).issue("tls")
+    with Page("how-to/gateway.md", here) as page:
+        page.environment["PATH"] = f"{peer('etcd')}:{page.environment['PATH']}"
+        with_gateway(page)
+        with (here / "cluster.yaml").open("a") as manifest:
+            manifest.write("  clients: [default, web, deploy, reader]\n")
+        up(page)
+        assert "YmFy" in page.run("etcdctl put", "curl")
+        page.run("etcdctl user add root", "etcdctl user add ann", typed="secret\nsecret\n")
+        page.run("etcdctl role add", "etcdctl role grant", "etcdctl user grant", "etcdctl auth")
+        assert "OK" in page.run("etcdctl --user", typed="secret\n")
+
+        with_gateway(page)
+        stop(page.serve("dwcp gateway --listen", ready="on http://"))
+        page.own["dwcp gateway "] = f"dwcp gateway --listen {page.own['127.0.0.1:2379']} "
+        stop(page.serve("dwcp gateway --tls", ready="on https://"))
+        page.own["dwcp gateway-user ann"] = "echo other | dwcp gateway-user ann"
+        page.run("dwcp gateway-user ann", "dwcp gateway-user ci", "echo")
+        page.serve("dwcp gateway --users", ready="on http://")
+        assert page.sh("etcdctl --user ann:other get web/a").split() == ["web/a", "b"]
+
+
+@pytest.mark.programs
+def test_migrate(here: Path, peer: Peer) -> None:
+    authority = Authority(here)
+    authority.issue("etcd")
+    authority.issue("client")
+    etcd, peers, proxy, control = (f"127.0.0.1:{free_port()}" for _ in range(4))
+    with Page("how-to/migrate.md", here) as page:
+        page.own = {"etcd:2379": etcd, "0.0.0.0:2379": proxy, "etcdctl": f"{peer('etcd')}/etcdctl"}
+        for step in ("proxy", "reads", "status", "compare", "cut-over", "roll-back", "finish"):
+            page.own[f"migrate {step}"] = f"migrate {step} --control {control}"
+        up(page)
+        page.background(
+            f"{peer('etcd')}/server --cert-file etcd.crt --key-file etcd.key --listen-client-urls "
+            f"https://{etcd} --advertise-client-urls https://{etcd} --listen-peer-urls http://{peers}",
+            ready="serving client traffic",
+        )
+        page.sh(f"etcdctl --endpoints https://{etcd} --cacert ca.crt put a 1")
+        assert "Both sides are equal" in page.run("dwcp migrate --from")
+        serving = page.serve("dwcp migrate proxy", ready="etcd leads")
+        until(lambda: "follows" in page.inline("dwcp migrate status"), "DWCP has all keys")
+        page.run("dwcp migrate reads", "dwcp migrate status", "dwcp migrate compare")
+        assert "DWCP leads" in page.run("dwcp migrate cut-over")
+        page.sh(f"etcdctl --endpoints {proxy} put b 2")
+        assert "etcd leads" in page.run("dwcp migrate roll-back")
+        page.sh("dwcp migrate cut-over")
+        page.run("dwcp migrate finish")
+        stop(serving)
+        page.inline("dwcp del")
+        assert page.sh("dwcp get --prefix ''").split() == ["a", "1", "b", "2"]
+
+
+def test_backup(here: Path) -> None:
+    with Page("how-to/backup.md", here) as page:
+        up(page)
+        page.sh("mkdir backups && dwcp put a 1")
+        page.own = {" /backups": f" {here}/backups"}
+        page.run("dwcp backup create")
+        (file,) = here.glob("backups/*.dwcpbackup")
+        page.own["demo-20260101T020000Z.dwcpbackup"] = file.name
+        page.own["5d41..."] = json.loads(page.sh("dwcp status -o json"))["genesisHash"]
+        assert page.own["5d41..."] in page.run("dwcp backup verify")
+        page.save("restored.yaml", "bootstrap:")
+        page.serve("dwcp up -f restored.yaml", ready="Available. Try")
+        assert page.sh("dwcp get a --data restored").split() == ["a", "1"]
+
+
+def test_recover(here: Path) -> None:
+    with Page("how-to/backup.md", here) as page:
+        page.sh("sed -i 's/quickstart/demo/; s/^spec:/&\\n  mode: Internet/' cluster.yaml")
+        up(page)
+        page.sh("dwcp put a 1")
+        members = json.loads(page.sh("dwcp status -o json"))["members"]
+        supervisor = json.loads((here / ".dwcp" / "supervisor.json").read_text())
+        for lost in (supervisor, *members[2:]):
+            psutil.Process(lost["pid"]).kill()
+        refused = page.sh("dwcp recover --to probe", code=1)
+        (page.own["1042"],) = re.findall(r"--lose-above (\d+)", refused)
+        page.run("dwcp recover", code=1)
+        page.run("dwcp recover")
+        page.serve("dwcp up --data ./recovered", ready="Available. Try")
+        assert page.sh("dwcp get a --data recovered").split() == ["a", "1"]
+
+
+def test_tracing(here: Path) -> None:
+    """Tracing is turned on in a cluster that is already running."""
+    with collecting() as collector, Page("how-to/tracing.md", here) as page:
+        with_gateway(page)
+        up(page)
+        page.own["http://127.0.0.1:4318"] = collector.url
+        page.save("cluster.yaml", "tracing:")
+        page.run("dwcp up", "curl", "DWCP_TRACING=1")
+        (served,) = collector.wait("KV.Put", bytes.fromhex("7d793037a0760186"))
+        for parent in (served.span_id, b""):
+            (call,) = collector.wait("dwcp.Put", parent)
+            collector.wait("commit", collector.wait("consensus", call.span_id, 2)[0].span_id)

@@ -1,0 +1,83 @@
+"""Every command in the code blocks of tutorials and guides is run by a test, or listed here."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+import pages
+from dwcp_cli.group import dwcp
+
+TESTS = Path(__file__).parent
+NAMES = sorted(
+    f"{d}/{p.name}" for d in ("tutorial", "how-to") for p in pages.DOCS.glob(f"{d}/*.md")
+)
+WHOLE = {
+    "tutorial/local.md": "test_tutorial.py",
+    "tutorial/kubernetes.md": "kube/test_how_to.py",
+    "how-to/operations.md": "test_handbook.py",
+}
+"""Pages whose `console` blocks are all run by `pages.run`."""
+NOT_RUN = {
+    "tutorial/local.md": [
+        "make setup",  # the tests run in the environment that it creates
+        "source .venv/bin/activate",
+    ],
+    "how-to/kubernetes.md": [
+        "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
+    ],
+}
+
+
+def named_by_tests(name: str) -> Iterator[str]:
+    """The arguments of `page.run` and `page.serve` inside `with Page(name, ...) as page`."""
+    for file in ("test_how_to.py", "kube/test_how_to.py"):
+        for block in ast.walk(ast.parse((TESTS / file).read_text())):
+            if isinstance(block, ast.With) and f"Page({name!r}," in ast.unparse(block.items[-1]):
+                calls = (node for node in ast.walk(block) if isinstance(node, ast.Call))
+                for call in sorted(calls, key=lambda node: node.lineno):
+                    if ast.unparse(call.func) in ("page.run", "page.serve"):
+                        yield from map(ast.literal_eval, call.args)
+
+
+def unrun(name: str, page: Path) -> list[str]:
+    left = list(pages.steps(page))
+    if name in WHOLE:
+        assert page.name in (TESTS / WHOLE[name]).read_text()
+        left = [step for step in left if step.shown is None]
+    for start in (*NOT_RUN.get(name, ()), *named_by_tests(name)):
+        pages.take(left, start)
+    return [step.command for step in left]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_command_is_run(name: str) -> None:
+    assert not unrun(name, pages.DOCS / name), "run these in test_how_to.py, or extend NOT_RUN"
+
+
+def test_a_new_command_is_noticed(tmp_path: Path) -> None:
+    name, page = "how-to/members.md", tmp_path / "members.md"
+    added = "1. Then:\n   ```sh\n   dwcp scale \\\n     --replicas 10  # more\n   ```\n"
+    page.write_text((pages.DOCS / name).read_text() + added)
+    assert unrun(name, page) == ["dwcp scale --replicas 10"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_commands_and_options_exist(name: str) -> None:
+    """Also those in sentences. Most pages run only in `make e2e-all`."""
+    page = pages.DOCS / name
+    lines = [step.command for step in pages.steps(page) if step.command.startswith("dwcp ")]
+    for line in lines + re.findall(r"`(dwcp [^`]+)`", page.read_text()):
+        command, words = dwcp, shlex.split(re.split(r" [|&>]", line)[0])[1:]
+        while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+            command = command.get_command(click.Context(command), words.pop(0))
+            assert command is not None, line
+        known = {"--help", *(word for option in command.params for word in option.opts)}
+        assert {word.partition("=")[0] for word in words if re.match("-.", word)} <= known, line
