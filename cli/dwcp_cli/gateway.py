@@ -15,10 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
+from dwcp_cli.output import RESULT, show
+
 if TYPE_CHECKING:
     from dwcp.certificates import TlsFiles
     from dwcp.console.actions import Actions
     from dwcp.console.monitor import Status
+    from dwcp.gateway.rpc import RpcServer
+    from dwcp.gateway.server import Gateway
     from dwcp.wire.chain import Evidence
     from dwcp.wire.records import EpochRecord
 
@@ -228,6 +232,17 @@ def tls_files(
     return files
 
 
+def _servers() -> tuple[type[RpcServer], type[Gateway]]:
+    from dwcp import tracing
+    from dwcp.gateway import rpc, server
+
+    if not tracing.is_enabled():
+        return rpc.RpcServer, server.Gateway
+    from dwcp.gateway import traced
+
+    return traced.TracedRpcServer, traced.TracedGateway
+
+
 async def _serve(options: Options) -> None:
     from multiprocessing import parent_process
 
@@ -240,9 +255,8 @@ async def _serve(options: Options) -> None:
     from dwcp.gateway.health import probes_runner
     from dwcp.gateway.metrics import GatewayMetrics
     from dwcp.gateway.port import open_port
-    from dwcp.gateway.rpc import RpcServer
-    from dwcp.gateway.server import Gateway
 
+    rpc_server, json_server = _servers()
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -251,10 +265,10 @@ async def _serve(options: Options) -> None:
     async with AsyncExitStack() as stack:
         backends = await open_backends(stack, options.data_dir, options.timeout_ms, options.users)
         metrics = GatewayMetrics()
-        rpc = RpcServer(backends, metrics)
+        rpc = rpc_server(backends, metrics)
         actions = partial(_local_actions, options.data_dir) if options.actions else None
         console = Console(GatewaySite(backends, _status_in(options.data_dir), actions), judge)
-        runner = Gateway(backends, metrics, console).runner()
+        runner = json_server(backends, metrics, console).runner()
         port = await stack.enter_async_context(
             open_port(runner, rpc, *options.listen, options.tls, shared=options.worker is not None)
         )
@@ -308,6 +322,7 @@ def _status_in(data_dir: Path) -> Status:
 @click.argument("name")
 @click.option("--client", required=True, help="The client whose permissions the user gets.")
 @click.option("--certificate", is_flag=True, help="No password: the user has a certificate.")
+@RESULT
 def gateway_user(name: str, client: str, certificate: bool) -> None:
     """Print a line for the gateway's user file. Prompts for the password, or reads stdin."""
     from dwcp.gateway.logins import BadUsersError, User, read_users
@@ -319,7 +334,7 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
         read_users(line, {client})
     except BadUsersError as error:
         raise click.UsageError(str(error)) from None
-    click.echo(line)
+    show({"name": name, "client": client, "line": line}, line)
 
 
 def _password() -> str:

@@ -27,6 +27,9 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.interrupt import uninterrupted
+from dwcp_cli.output import RESULT, show
+from dwcp_cli.progress import progress
 
 EXIT_REFUSED: Final = 1
 EXIT_NO_ANSWER: Final = 4
@@ -75,6 +78,7 @@ class Left:
     metavar="INDEX",
     help="Accept that entries after this index may be lost.",
 )
+@RESULT
 def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
     """Recover a cluster that has permanently lost its quorum, from the surviving members.
 
@@ -86,10 +90,14 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
         _fail(EXIT_REFUSED, f"{new_dir} is not empty: name a new directory with --to")
     new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        left = asyncio.run(_survivors(genesis, known_of(data_dir), admin, new_dir))
+        with progress("copying from the survivors"):
+            left = asyncio.run(_survivors(genesis, known_of(data_dir), admin, new_dir))
     except fetch_backup.NotTakenError as error:
         new_dir.rmdir()
         _fail(EXIT_NO_ANSWER, str(error))
+    except KeyboardInterrupt:
+        shutil.rmtree(new_dir)  # it was empty, and the next attempt needs it empty again
+        raise
     index = left.best.origin.index
     if lose_above != index:
         left.best.path.unlink()
@@ -99,10 +107,12 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
             f"{left.loss()}. Nothing was changed. To accept that, run it again with "
             f"--lose-above {index}",
         )
-    _prepare(data_dir, new_dir, left)
-    click.echo(
+    with uninterrupted():
+        _prepare(data_dir, new_dir, left)
+    show(
+        {"index": index, "directory": str(new_dir), "loss": left.loss()},
         f"recovered up to entry {index}: start it with `dwcp up --data {new_dir} "
-        f"-f {new_dir / 'manifest.yaml'}`"
+        f"-f {new_dir / 'manifest.yaml'}`",
     )
 
 
@@ -138,7 +148,7 @@ async def _survivors(
         raise fetch_backup.NotTakenError("no survivor sent a valid backup: " + "; ".join(said))
     _refuse_quorum(chain, present, best)
     gone = tuple(m.name for m in chain.current.members if m.name not in present)
-    return Left(tuple(present), gone, best)
+    return Left(tuple(sorted(present)), gone, best)
 
 
 def _further(

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import OUTPUT, RESULT, serialize, show
+from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
     from dwcp.wire.records import Protocol
@@ -201,7 +202,8 @@ def campaign(
     def enough(runs: int) -> bool:
         return runs > 0 and time.monotonic() - began_s >= seconds
 
-    summary = run(first, enough, failed, n, operations, protocol, brief=short)
+    with progress("simulating", seconds):
+        summary = run(first, enough, failed, n, operations, protocol, brief=short)
     spent_s = time.monotonic() - began_s
     shown = asdict(summary) | {
         "seconds": round(spent_s, 1),
@@ -250,7 +252,8 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
 
     for name in only or PLANTED:
         bug_s = time.monotonic()
-        caught = hunt(PLANTED[name], is_late)
+        with progress(f"bug {len(found) + 1} of {len(only or PLANTED)}", seconds, at_most=True):
+            caught = hunt(PLANTED[name], is_late)
         caught = replace(caught, seconds=round(time.monotonic() - bug_s, 2))
         found.append(caught)
         if output == "table":
@@ -267,6 +270,7 @@ def planted(only: tuple[str, ...], seconds: float, write: Path | None, output: s
 
 @sim.command()
 @click.option("--write", type=click.Path(path_type=Path), help="Write the results to this folder.")
+@RESULT
 def latency(write: Path | None) -> None:
     """Print how long a write takes over long distances, and how many messages it costs."""
     from dwcp_replica.sim import costs
@@ -274,9 +278,15 @@ def latency(write: Path | None) -> None:
     from dwcp_replica.sim.latency_page import picture, table
     from dwcp_replica.sim.page import rewritten
 
-    found, spent = rows(), costs.table(costs.rows())
+    with progress("simulating"):
+        found, counted = rows(), costs.rows()
+    spent = costs.table(counted)
     if write is None:
-        click.echo(f"{table(found)}\n\n{spent}")
+        each = [
+            {"n": n, "load": load, "protocol": protocol, **asdict(cost)}
+            for (n, load, protocol), cost in counted.items()
+        ]
+        show({"latency": list(map(asdict, found)), "costs": each}, f"{table(found)}\n\n{spent}")
         return
     page = write / "latency.md"
     text = rewritten(page.read_text(), "latency", table(found))
@@ -319,7 +329,8 @@ def explore(
             delays_max=bound.delays_max if delays is None else delays,
             states_max=states or bound.states_max,
         )
-        found = run(name, bound)
+        with progress(f"exploring {name}"):
+            found = run(name, bound)
         broken = broken or bool(found.violation)
         if output != "table":
             seconds = round(time.monotonic() - began_s, 1)

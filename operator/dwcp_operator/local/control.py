@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, read_directory
 from dwcp.errors import BadCluster
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
 from dwcp_operator.local.files import last_lines, replace_file, rotate
@@ -156,9 +158,17 @@ async def run_here(
             available.set()
             on_available(status)
 
+    def log(line: str) -> None:
+        """Also keep the event for `dwcp top` and `dwcp report`, unless the disk is full."""
+        with suppress(OSError), layout.supervisor_log.open("a") as file:
+            file.write(f"{utc_now()} {line}\n")
+        emit(line)
+
+    rotate(layout.supervisor_log, size_max=LOG_BYTES_MAX)
+    layout.supervisor_log.touch()
     supervisor = Supervisor(
         layout,
-        emit=emit,
+        emit=log,
         on_status=on_status,
         allow_strategies=allow_strategies,
         gateway_port=gateway_port,
@@ -270,10 +280,11 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
 def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> ClusterStatus:
     """Wait until a running cluster is as this generation of its manifest asks.
 
-    `emit` gets a line for each new step. Raises StartFailedError after `timeout_s`, or when the
-    supervisor ends.
+    `emit` gets a line with the time left for each new step, and every few seconds. Raises
+    StartFailedError after `timeout_s`, or when the supervisor ends.
     """
-    deadline, said = time.monotonic() + timeout_s, ""
+    began = report_at = time.monotonic()
+    deadline, said = began + timeout_s, ""
     while time.monotonic() < deadline:
         status = read_status(layout)
         if status and status.conditions and status.observed_generation >= generation:
@@ -281,13 +292,23 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
             doing, settled = found["Progressing"], found["ModeSettled"]
             if doing.status == "False" and settled.status == "True":
                 return status
-            if doing.message != said:
-                said = doing.message
-                emit(said)
+            step, now = (settled if doing.status == "False" else doing).message, time.monotonic()
+            if step != said or now >= report_at:
+                said, report_at = step, now + PROGRESS_S
+                emit(f"{step} ({_time_left(status, now - began, deadline - now)})")
         elif find_supervisor(read_supervisor(layout)) is None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
     raise StartFailedError(_goes_on(layout, timeout_s))
+
+
+def _time_left(status: ClusterStatus, spent_s: float, limit_s: float) -> str:
+    """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
+    revision, count = status.upgrade and status.upgrade.revision, len(status.members)
+    done = sum(m.ready and m.revision == revision for m in status.members)
+    if done and any(m.revision not in (None, revision) for m in status.members):
+        return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
+    return f"timeout in {limit_s:.0f} s"
 
 
 def _goes_on(layout: Layout, timeout_s: float) -> str:

@@ -107,7 +107,7 @@ class Layout:
         self.epochs = root / "epochs.msgpack"
         """The epoch records after genesis, as far as they were seen and verified."""
         self.supervisor_log = root / "supervisor.log"
-        """The log of a background supervisor."""
+        """The supervisor's events."""
         self.supervisor_file = root / "supervisor.json"
         """Process id and start time of the supervisor."""
         self.gateway_file = root / "gateway.json"
@@ -244,7 +244,8 @@ def _check_unused(path: Path) -> None:
         "client.key",
         "clients",
     }
-    if not path.is_dir() or any(p.name not in known for p in path.iterdir()):
+    drafts = {draft.name for draft in path.glob(".*.new")}  # of an interrupted first start
+    if not path.is_dir() or any(p.name not in known | drafts for p in path.iterdir()):
         raise NotADataDirectoryError(
             f"{path} holds something else: name an empty or new directory with --data"
         )

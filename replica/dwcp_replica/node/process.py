@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
+from dwcp import tracing
 from dwcp.certificates import renewing_context
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.epochs import CertifiedRecord
@@ -76,7 +77,12 @@ class ReplicaProcess:
         self._make_hooks = make_hooks
         self._directory: DataDirectory | None = None
         self._keeper: MemberGenesis | None = None
-        self._api = ApiServer(self, self.metrics)
+        self._spans = None
+        if tracing.is_enabled():
+            from dwcp_replica.node.member_spans import MemberSpans
+
+            self._spans = MemberSpans(config.name)
+        self._api = ApiServer(self, self.metrics, self._spans.announced if self._spans else None)
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
         self._hindrance: str | None = None
@@ -227,6 +233,8 @@ class ReplicaProcess:
             self.config.features,
             self.config.log_retention_bytes,
         )
+        if self._spans is not None:
+            running.trace(self._spans)
         if self._keeper is not None and (invitation := self._keeper.invitation) is not None:
             running.introduce(invitation.records)
         return running
