@@ -92,8 +92,8 @@ docs: setup-dev ## build the documentation site into build/site
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
-release: setup ## build the wheel, charts, SBOM, release notes and checksums into dist; needs helm
-	@$(BIN)/python -m tools.release
+release: setup ## build the wheel, image, charts, OLM bundle, SBOM, notes and checksums into dist
+	@$(BIN)/python -m tools.release $(or $(IMAGE),dwcp)
 
 reference: setup-dev ## write the reference pages for commands, metrics and errors
 	@$(BIN)/python -m tools.reference

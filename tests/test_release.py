@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import subprocess
 import sys
 import urllib.request
@@ -14,7 +16,9 @@ from pathlib import Path
 import pytest
 
 from replica.ports import free_port
-from tools import release
+from sandbox import binaries, packages
+from sandbox.layout import default_cache
+from tools import commands, image, release
 
 CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
 
@@ -32,7 +36,9 @@ def test_the_notes_are_the_newest_section() -> None:
 
 
 def test_the_bill_of_materials_lists_what_users_run() -> None:
-    found = {c["name"]: c["purl"] for c in release.bill_of_materials("1")["components"]}
+    materials = release.bill_of_materials("1", [("tar", "1.35+dfsg")])
+    found = {c["name"]: c["purl"] for c in materials["components"]}
+    assert found["tar"] == "pkg:deb/debian/tar@1.35%2Bdfsg"
     assert found["click"] == f"pkg:pypi/click@{version('click')}"
     assert found["preact"].startswith("pkg:npm/preact@")
     assert not {"pytest", "esbuild"} & found.keys()
@@ -69,3 +75,39 @@ def test_the_wheel_runs_in_an_empty_environment(tmp_path: Path) -> None:
             assert b"<html" in page.read()
     finally:
         run([dwcp, "down"])
+
+
+IN_THE_IMAGE = """
+import platform, sqlite3, ssl, dwcp_operator.__main__, dwcp_replica.__main__
+from dwcp import Ed25519Signer
+assert ssl.create_default_context().get_ca_certs() and Ed25519Signer.generate().sign(b"")
+print(platform.machine())
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.programs
+@pytest.mark.timeout(3600)
+def test_the_image_of_a_release_runs_on_both_architectures(tmp_path: Path) -> None:
+    packages.require_root()
+    if not all(map(shutil.which, ("buildah", "mmdebstrap", "qemu-aarch64-static"))):
+        packages.install(["buildah", "mmdebstrap", "qemu-user-static"])
+    path = f"PATH={binaries.ensure(default_cache())}:{os.environ['PATH']}"
+    commands.run("env", path, sys.executable, "-m", "tools.release", "dwcp", "--output", tmp_path)
+    (archive,) = tmp_path.glob("*/*.oci.tar")
+    for architecture in image.MACHINES:
+        check_image(archive, architecture, tmp_path / architecture)
+
+
+def check_image(archive: Path, architecture: str, folder: Path) -> None:
+    store = (f"--root={folder}/store", f"--runroot={folder}/run", "--storage-driver=vfs")
+    buildah, machine = partial(commands.run, "buildah", *store), image.MACHINES[architecture]
+    buildah("from", "--name=dwcp", f"--arch={architecture}", f"oci-archive:{archive}")
+    config = json.loads(buildah("inspect", "dwcp"))["OCIv1"]["config"]
+    assert config["User"] == "65532:65532"
+    root = buildah("mount", "dwcp").strip()
+    shutil.copy(f"/usr/bin/qemu-{machine}-static", f"{root}/qemu")
+    enter = ("env", "-i", *config["Env"], "chroot", f"--userspec={config['User']}", root)
+    python = partial(commands.run, *enter, "/qemu", "/opt/dwcp/bin/python")
+    assert python("-c", IN_THE_IMAGE) == f"{machine}\n"
+    assert "Usage" in python("/opt/dwcp/bin/dwcp", "--help")

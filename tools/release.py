@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import argparse
 import hashlib
 import json
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 import yaml
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+from tools.commands import ROOT, run
+from tools.image import build_image
+from tools.olm import write_bundle
+
+PROGRAMS: Final = ("helm", "buildah", "mmdebstrap")
 CHARTS: Final = sorted(path.parent for path in ROOT.glob("charts/*/Chart.yaml"))
 
 
@@ -43,16 +47,22 @@ def release_notes(changelog: str, version: str) -> str:
     return f"# DWCP {title}\n\n{text}\n"
 
 
-def bill_of_materials(version: str) -> dict[str, object]:
-    """List the locked Python packages and those in the console's bundle, in CycloneDX format."""
+def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> dict[str, object]:
+    """List the packages of Python, of the console and of the image, in CycloneDX format."""
+    packages = [*_dependencies(), *(("deb/debian", *package) for package in debian)]
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
         "version": 1,
         "metadata": {"component": {"type": "application", "name": "dwcp", "version": version}},
         "components": [
-            {"type": "library", "name": n, "version": v, "purl": f"pkg:{kind}/{quote(n)}@{v}"}
-            for kind, n, v in _dependencies()
+            {
+                "type": "library",
+                "name": n,
+                "version": v,
+                "purl": f"pkg:{kind}/{quote(n)}@{quote(v, safe=':')}",
+            }
+            for kind, n, v in packages
         ],
     }
 
@@ -69,7 +79,7 @@ def _dependencies() -> Iterator[tuple[str, str, str]]:
 
 def build_wheel(folder: Path) -> Path:
     """Build the wheel into `folder`, and return its path."""
-    _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder)
+    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder)
     (wheel,) = folder.glob("*.whl")
     return wheel
 
@@ -81,26 +91,28 @@ def write_checksums(folder: Path) -> None:
     (folder / "SHA256SUMS").write_text("".join(lines))
 
 
-def _run(*command: str | Path) -> None:
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603
-    if done.returncode != 0:
-        sys.exit(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
-
-
 def main() -> None:
     """Replace dist/VERSION with a new build. A build that fails leaves it unchanged."""
-    if shutil.which("helm") is None:
-        sys.exit("helm is needed to package the charts: see https://helm.sh/docs/intro/install/")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("image", help="where you will push the image, without a tag")
+    parser.add_argument("--output", type=Path, default=Path("dist"))
+    options = parser.parse_args()
+    if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
+        sys.exit(f"install {', '.join(missing)} first: see 'Make a release' in CONTRIBUTING.md")
     version = project_version()
     notes = release_notes((ROOT / "CHANGELOG.md").read_text(), version)
-    target = ROOT / "dist" / version
+    target = options.output / version
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary) / version
-        build_wheel(folder)
-        _run("helm", "lint", "--strict", *CHARTS)
-        _run("helm", "package", "--destination", folder, *CHARTS)
+        wheel = build_wheel(folder)
+        run("helm", "lint", "--strict", *CHARTS)
+        run("helm", "package", "--destination", folder, *CHARTS)
+        write_bundle(Path(temporary) / "bundle", options.image)
+        shutil.make_archive(f"{folder}/dwcp-olm-bundle-{version}", "gztar", temporary, "bundle")
+        print("building the image for amd64 and arm64; this takes a few minutes", flush=True)
+        debian = build_image(wheel, version, folder / f"dwcp-image-{version}.oci.tar")
         shutil.copy(ROOT / "requirements.txt", folder)
-        materials = json.dumps(bill_of_materials(version), indent=2)
+        materials = json.dumps(bill_of_materials(version, debian), indent=2)
         (folder / f"dwcp-{version}.cdx.json").write_text(materials + "\n")
         (folder / "RELEASE_NOTES.md").write_text(notes)
         write_checksums(folder)
@@ -109,7 +121,7 @@ def main() -> None:
         shutil.copytree(folder, target)
     print(notes.splitlines()[0].removeprefix("# "))
     for file in sorted(target.iterdir()):
-        print(f"  {file.relative_to(ROOT)}")
+        print(f"  {file}")
 
 
 if __name__ == "__main__":

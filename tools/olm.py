@@ -1,0 +1,109 @@
+"""Generate the bundle for the Operator Lifecycle Manager (OLM) from the chart and the CRDs."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from tools.commands import ROOT, run
+
+NAME: Final = "dwcp-operator"
+CHART: Final = ROOT / "charts" / NAME
+CRDS: Final = sorted(ROOT.glob("crds/*.yaml"))
+LABELS: Final = {
+    "operators.operatorframework.io.bundle.mediatype.v1": "registry+v1",
+    "operators.operatorframework.io.bundle.manifests.v1": "manifests/",
+    "operators.operatorframework.io.bundle.metadata.v1": "metadata/",
+    "operators.operatorframework.io.bundle.package.v1": NAME,
+    "operators.operatorframework.io.bundle.channels.v1": "alpha",
+    "operators.operatorframework.io.bundle.channel.default.v1": "alpha",
+}
+INSTALL_MODES: Final = ("OwnNamespace", "SingleNamespace", "MultiNamespace", "AllNamespaces")
+DESCRIPTION: Final = (
+    "Runs DWCP, a key-value store with etcd's API that stays correct when some of its servers are "
+    "compromised."
+)
+
+
+def write_bundle(folder: Path, repository: str) -> None:
+    """Write the bundle and its Dockerfile. `repository` is the operator's image, without a tag."""
+    for name in ("manifests", "metadata"):
+        (folder / name).mkdir(parents=True)
+    for path in CRDS:
+        shutil.copy(path, folder / "manifests")
+    for name, content in (
+        (f"manifests/{NAME}.clusterserviceversion.yaml", _cluster_service_version(repository)),
+        ("metadata/annotations.yaml", {"annotations": LABELS}),
+    ):
+        (folder / name).write_text(yaml.safe_dump(content, sort_keys=False))
+    labels = "".join(f"LABEL {name}={value}\n" for name, value in LABELS.items())
+    copies = "COPY manifests /manifests/\nCOPY metadata /metadata/\n"
+    (folder / "Dockerfile").write_text(f"FROM scratch\n{labels}{copies}")
+
+
+def _cluster_service_version(repository: str) -> dict[str, Any]:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    version = chart["version"]
+    examples = [ROOT / "examples" / name for name in ("quickstart.yaml", "kubernetes-backup.yaml")]
+    platforms = ("os.linux", "arch.amd64", "arch.arm64")
+    return {
+        "apiVersion": "operators.coreos.com/v1alpha1",
+        "kind": "ClusterServiceVersion",
+        "metadata": {
+            "name": f"{NAME}.v{version}",
+            "labels": {f"operatorframework.io/{name}": "supported" for name in platforms},
+            "annotations": {
+                "alm-examples": json.dumps([yaml.safe_load(p.read_text()) for p in examples]),
+                "capabilities": "Full Lifecycle",
+                "categories": "Database",
+                "containerImage": f"{repository}:{version}",
+                "description": DESCRIPTION,
+            },
+        },
+        "spec": {
+            "displayName": "DWCP",
+            "description": DESCRIPTION,
+            "provider": {"name": "DWCP"},
+            "version": version,
+            "maturity": "alpha",
+            "minKubeVersion": chart["kubeVersion"].removeprefix(">=").removesuffix("-0"),
+            "installModes": [{"type": mode, "supported": True} for mode in INSTALL_MODES],
+            "relatedImages": [{"name": "dwcp", "image": f"{repository}:{version}"}],
+            "customresourcedefinitions": {"owned": [_owned(path) for path in CRDS]},
+            "install": {"strategy": "deployment", "spec": _installation(repository)},
+        },
+    }
+
+
+def _owned(path: Path) -> dict[str, str]:
+    crd = yaml.safe_load(path.read_text())
+    (version,) = crd["spec"]["versions"]
+    return {
+        "name": crd["metadata"]["name"],
+        "kind": crd["spec"]["names"]["kind"],
+        "version": version["name"],
+        "description": version["schema"]["openAPIV3Schema"]["description"],
+    }
+
+
+def _installation(repository: str) -> dict[str, Any]:
+    """Convert the chart's Deployment and roles. OLM decides in which namespaces they apply."""
+    rendered = run("helm", "template", NAME, CHART, f"--set-string=image.repository={repository}")
+    objects = [one for one in yaml.safe_load_all(rendered) if one]
+    rules = [rule for one in objects for rule in one.get("rules", ())]
+    (deployment,) = (one["spec"] for one in objects if one["kind"] == "Deployment")
+    pod = deployment["template"]
+    for label in ("app.kubernetes.io/managed-by", "helm.sh/chart"):
+        del pod["metadata"]["labels"][label]
+    variables = {one["name"]: one for one in pod["spec"]["containers"][0]["env"]}
+    targets = {"fieldPath": "metadata.annotations['olm.targetNamespaces']"}
+    del variables["DWCP_NAMESPACES"]["value"]
+    variables["DWCP_NAMESPACES"]["valueFrom"] = {"fieldRef": targets}
+    return {
+        "permissions": [{"serviceAccountName": pod["spec"]["serviceAccountName"], "rules": rules}],
+        "deployments": [{"name": NAME, "spec": deployment}],
+    }
