@@ -22,6 +22,7 @@ TARGETS = {
     "porcupine": (".",),
     "clientv3": (".",),
     "coredns": (".",),
+    "olm": (".",),
 }
 """Module -> what is built of it. etcd's server is called `server`."""
 BUILD_TIMEOUT_S = 1800.0

@@ -1,0 +1,96 @@
+"""Other projects' validators accept the charts, the examples and the OLM bundle."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from sandbox import binaries
+from sandbox.layout import default_cache
+from tools import olm
+from tools.commands import ROOT, run
+
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(1800)]  # the first run builds Go programs
+
+
+@pytest.fixture(autouse=True)
+def programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(binaries.ensure(default_cache())), prepend=os.pathsep)
+
+
+def strict(schema: dict[str, Any]) -> dict[str, Any]:
+    """Convert one node of an OpenAPI schema to a JSON schema that refuses unknown fields."""
+    if schema.get("format") == "int-or-string":
+        return {"type": ["integer", "string"]}
+    if schema.get("type") == "object" and "properties" in schema:
+        return {"additionalProperties": False, **schema}
+    return schema
+
+
+@pytest.fixture(scope="module")
+def kubeconform(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
+    """Return kubeconform's findings. Schemas come from our CRDs and from Kubernetes' source."""
+    folder = tmp_path_factory.mktemp("schemas")
+    go = binaries.find_go(default_cache())
+    module = run(go, "-C", binaries.SOURCE, "mod", "download", "-json", "k8s.io/kubernetes")
+    source = Path(json.loads(module)["Dir"]) / "api/openapi-spec/swagger.json"
+    definitions = json.loads(source.read_bytes(), object_hook=strict)["definitions"]
+    (folder / "all.json").write_text(json.dumps({"definitions": definitions}))
+    schemas = {
+        (kind["kind"], kind["version"]): {"$ref": f"all.json#/definitions/{name}"}
+        for name, definition in definitions.items()
+        for kind in definition.get("x-kubernetes-group-version-kind", ())
+    }
+    for path in olm.CRDS:
+        spec = json.loads(json.dumps(yaml.safe_load(path.read_text())), object_hook=strict)["spec"]
+        for version in spec["versions"]:
+            schema = version["schema"]["openAPIV3Schema"]
+            schema["properties"] |= {"apiVersion": {}, "kind": {}, "metadata": {}}
+            schemas[spec["names"]["kind"], version["name"]] = schema
+    for (kind, version), schema in schemas.items():
+        (folder / f"{kind.lower()}-{version}.json").write_text(json.dumps(schema))
+    location = folder / "{{.ResourceKind}}-{{.ResourceAPIVersion}}.json"
+
+    def check(text: str) -> str:
+        command = ["kubeconform", "-strict", f"-schema-location={location}"]
+        done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+        return f"failed: {done.stdout}{done.stderr}" if done.returncode else ""
+
+    return check
+
+
+def test_kubeconform_accepts_charts_and_examples(kubeconform: Callable[[str], str]) -> None:
+    texts = [run("helm", "template", path.parent) for path in ROOT.glob("charts/*/Chart.yaml")]
+    texts.append(run("helm", "template", olm.CHART, "--set=namespaces={a,b}"))
+    examples = (path.read_text() for path in ROOT.glob("examples/*.yaml"))
+    texts += [text for text in examples if "apiVersion:" in text]
+    assert kubeconform("\n---\n".join(texts)) == ""
+    assert "'replica'" in kubeconform("{apiVersion: apps/v1, kind: Deployment, spec: {replica: 1}}")
+
+
+def test_the_bundle_deploys_the_operator(kubeconform: Callable[[str], str], tmp_path: Path) -> None:
+    olm.write_bundle(tmp_path, "registry.example/dwcp")
+    (path,) = tmp_path.glob("manifests/*.clusterserviceversion.yaml")
+    spec = yaml.safe_load(path.read_text())["spec"]
+    deployment = spec["install"]["spec"]["deployments"][0]["spec"]
+    whole = {"apiVersion": "apps/v1", "kind": "Deployment", "spec": deployment}
+    assert kubeconform(json.dumps(whole)) == ""
+    container = deployment["template"]["spec"]["containers"][0]
+    assert container["image"] == spec["relatedImages"][0]["image"]
+    rules = spec["install"]["spec"]["permissions"][0]["rules"]
+    assert {"leases", "dwcpclusters"} <= {name for rule in rules for name in rule["resources"]}
+
+
+@pytest.mark.e2e
+def test_the_operator_framework_accepts_the_bundle(
+    peer: Callable[[str], Path], tmp_path: Path
+) -> None:
+    olm.write_bundle(tmp_path, "registry.example/dwcp")
+    assert run(peer("olm") / "olm", tmp_path) == "Warning csv.Spec.Icon not specified\n"
