@@ -410,6 +410,8 @@ def _seen_by_supervisor(data_dir: Path) -> dict[str, Any] | None:
         started = psutil.Process(supervisor["pid"]).create_time()
     except (OSError, ValueError, psutil.Error):
         return None
+    if "cluster" not in seen:  # written by a supervisor of version 0.1.0
+        return None
     return seen if abs(started - supervisor["started"]) < 0.01 and seen["conditions"] else None
 
 

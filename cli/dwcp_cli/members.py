@@ -122,11 +122,11 @@ def restart(data_dir: Path, timeout_s: float) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 
     One member at a time, and only while the others have a quorum. The primary comes last and hands
-    over first.
+    over first. The supervisor and the gateway restart too, if they run another version.
     """
-    from dwcp_operator.local import manifest_edits
+    from dwcp_operator.local import upgrade
 
-    status = change(data_dir, manifest_edits.restart, timeout_s)
+    status = run(data_dir, lambda layout: upgrade.restart(layout, timeout_s, click.echo))
     click.echo(f"All {status.replicas} members were restarted; view {status.view}.")
 
 

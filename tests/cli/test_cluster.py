@@ -120,7 +120,8 @@ INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_
 
 def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
     def publish(view: int) -> None:
-        (tmp_path / "next").write_text(json.dumps({**RESOURCE["status"], "view": view}))
+        tree = {"cluster": "demo", **RESOURCE["status"], "view": view}
+        (tmp_path / "next").write_text(json.dumps(tree))
         (tmp_path / "next").replace(tmp_path / "status.json")
 
     supervisor = {"pid": os.getpid(), "started": psutil.Process().create_time()}

@@ -29,6 +29,7 @@ from dwcp_operator.local.processes import (
     LOG_BYTES_MAX,
     SUPERVISOR_MODULE,
     find_members,
+    find_outdated,
     find_supervisor,
     is_alive,
     kill,
@@ -273,6 +274,11 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
     `emit` gets a line for each new step. Raises StartFailedError after `timeout_s`, or when the
     supervisor ends.
     """
+    if find_outdated(read_supervisor(layout)) is not None:
+        raise StartFailedError(
+            "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
+            f"`dwcp restart --data {layout.root}`"
+        )
     deadline, said = time.monotonic() + timeout_s, ""
     while time.monotonic() < deadline:
         status = read_status(layout)
@@ -314,7 +320,7 @@ def down(layout: Layout) -> list[str]:
     if supervisor is not None:
         terminate(supervisor)
         # The supervisor stops its members in STOP_S_MAX and then kills them: leave it the time.
-        ended = _wait_gone([supervisor], min(deadline, time.monotonic() + STOP_S_MAX + 1.0))
+        ended = wait_gone([supervisor], min(deadline, time.monotonic() + STOP_S_MAX + 1.0))
         if not ended:
             kill(supervisor)
         how = "stopped" if ended else "killed"
@@ -326,15 +332,16 @@ def down(layout: Layout) -> list[str]:
     left = find_members(layout, names)
     for process in left.values():
         terminate(process)
-    if not _wait_gone(list(left.values()), deadline - 1.0):
+    if not wait_gone(list(left.values()), deadline - 1.0):
         for process in left.values():
             kill(process)
-        _wait_gone(list(left.values()), deadline)
+        wait_gone(list(left.values()), deadline)
     said += [f"{name} (pid {p.pid}) stopped" for name, p in sorted((before | left).items())]
     return said
 
 
-def _wait_gone(processes: list[psutil.Process], deadline: float) -> bool:
+def wait_gone(processes: list[psutil.Process], deadline: float) -> bool:
+    """Return whether the processes ended before this time of the monotonic clock."""
     while any(is_alive(p) for p in processes):
         if time.monotonic() >= deadline:
             return False

@@ -14,7 +14,7 @@ import psutil
 from dwcp_operator.local import ports
 from dwcp_operator.local.files import last_lines, replace_file
 from dwcp_operator.local.layout import Layout, SupervisorFile, read_process
-from dwcp_operator.local.processes import MemberProcess, find_supervisor, terminate
+from dwcp_operator.local.processes import VERSION, MemberProcess, find_supervisor, terminate
 from dwcp_operator.plan.backoff import restart
 
 NAME: Final = "gateway"
@@ -72,7 +72,7 @@ class LocalGateway:
         log = self._layout.log(NAME)
         self._process = MemberProcess.start(command, log, allow_strategies=False)
         started = float(self._process.process.create_time())
-        file = SupervisorFile(pid=self._process.pid, started=started)
+        file = SupervisorFile(pid=self._process.pid, started=started, version=VERSION)
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))
 
     def _note_stop(self, code: int | None) -> None:

@@ -332,6 +332,7 @@ class SupervisorFile(Struct, frozen=True):
 
     pid: int
     started: float
+    version: str = ""
 
 
 def read_supervisor(layout: Layout) -> SupervisorFile | None:

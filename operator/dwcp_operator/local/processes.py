@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable
+from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from dwcp_operator.local.files import rotate
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
 from dwcp_operator.local.ports import LOOPBACK
 
+VERSION: Final = version("dwcp")
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 ALLOW_STRATEGIES: Final = "DWCP_ALLOW_TEST_STRATEGIES"
 REVISION: Final = "DWCP_REVISION"
@@ -76,6 +78,11 @@ def find_supervisor(file: SupervisorFile | None) -> psutil.Process | None:
     except psutil.Error:
         return None
     return None
+
+
+def find_outdated(file: SupervisorFile | None) -> psutil.Process | None:
+    """The process that the file names, if another version of DWCP started it."""
+    return None if file is None or file.version == VERSION else find_supervisor(file)
 
 
 def is_alive(process: psutil.Process) -> bool:

@@ -20,6 +20,7 @@ from dwcp_operator.local.gateway import LocalGateway
 from dwcp_operator.local.layout import Layout, SupervisorFile, open_layout
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
+from dwcp_operator.local.processes import VERSION
 from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.resource.cluster import ClusterStatus
 
@@ -69,7 +70,7 @@ class Supervisor:
             loop.add_signal_handler(number, self.stop)
         file = open_layout(self._layout.root)[1]
         me = psutil.Process(os.getpid())
-        ours = SupervisorFile(pid=me.pid, started=me.create_time())
+        ours = SupervisorFile(pid=me.pid, started=me.create_time(), version=VERSION)
         replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
         try:
             self._processes.adopt(member.name for member in file.members)

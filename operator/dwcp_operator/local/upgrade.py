@@ -1,0 +1,71 @@
+"""`dwcp restart`: restart the members, and replace a supervisor or gateway of another version."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from itertools import pairwise
+
+import psutil
+
+from dwcp_operator.local import control, manifest_edits
+from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
+from dwcp_operator.local.layout import Layout, Lock, read_process, read_supervisor
+from dwcp_operator.local.processes import (
+    SUPERVISOR_MODULE,
+    find_outdated,
+    find_supervisor,
+    kill,
+    terminate,
+)
+from dwcp_operator.resource.cluster import ClusterStatus
+
+
+def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStatus:
+    """Move all processes of a running cluster to this version. Raises LocalError."""
+    supervisor = find_outdated(read_supervisor(layout))
+    if supervisor is not None and SUPERVISOR_MODULE not in supervisor.cmdline():
+        raise RefusedChangeError(
+            "another version of `dwcp up` runs in the foreground: stop it, and start it again"
+        )
+    # The request comes first, so that a new supervisor restarts each member only once.
+    generation = manifest_edits.edit(layout, manifest_edits.restart)
+    if supervisor is not None:
+        emit("upgrading the supervisor")
+        _replace_supervisor(layout, supervisor, time.monotonic() + timeout_s)
+    status = control.follow(layout, generation, timeout_s, emit)
+    # The gateway comes last: a new one may send requests that old members don't know.
+    if (gateway := find_outdated(read_process(layout.gateway_file))) is not None:
+        emit("upgrading the gateway")
+        port = int(dict(pairwise(gateway.cmdline()))["--listen"].rpartition(":")[2])
+        terminate(gateway)  # the supervisor starts it again
+        stopped = control.wait_gone([gateway], time.monotonic() + timeout_s)
+        if not (stopped and control.wait_gateway(layout, port)):
+            raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
+    return status
+
+
+def _take_lock(layout: Layout, deadline: float) -> Lock:
+    while time.monotonic() < deadline:
+        with suppress(AlreadyRunningError):
+            return Lock.take(layout)
+        time.sleep(control.POLL_S)
+    return Lock.take(layout)
+
+
+def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) -> None:
+    port = dict(pairwise(old.cmdline())).get("--gateway-port")
+    kill(old)  # on SIGTERM, it would stop all members
+    control.wait_gone([old], deadline)
+    lock = _take_lock(layout, deadline)  # free once the last of its threads has ended
+    new = control.start_detached(
+        layout, lock, allow_strategies=False, gateway_port=int(port) if port else None
+    )
+    lock.release()
+    while find_supervisor(read_supervisor(layout)) is None:
+        if new.poll() is not None or time.monotonic() > deadline:
+            raise StartFailedError(
+                "the new supervisor did not start, and the members keep running: see "
+                f"{layout.supervisor_log}, then run `dwcp up --detach --data {layout.root}`"
+            )
+        time.sleep(control.POLL_S)

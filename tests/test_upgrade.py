@@ -1,0 +1,111 @@
+"""A cluster of the previous version is upgraded while clients of both versions write.
+
+The previous version comes from git, so this test needs a checkout with history.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from cli.test_up import QUICKSTART, Local, cluster  # noqa: F401
+from replica.ports import free_port
+from tools.commands import ROOT, run
+
+pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
+
+PREVIOUS = "db89933e47d44f23936dfa7c9193713121cd7e96"
+FOLDERS = ("cli", "client", "operator", "replica")
+WRITER = """
+import asyncio, json, sys, time
+from dwcp import Client
+from steady import Steady
+
+async def main(directory, name):
+    async with Client.from_directory(directory) as client:
+        await client.put(name, "connected")
+        load, start = Steady(client, 4, name, rest_s=0.05), time.monotonic()
+        load.begin()
+        print(flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+        await load.end()
+        pause_s = round(load.pause_s(start, time.monotonic()), 1)
+        problems = [*await load.amiss(), load.errors, list(client.liars)]
+        print(json.dumps({"writes": load.operations, "pause_s": pause_s, "problems": problems}))
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The PYTHONPATH of the previous version."""
+    folder = tmp_path_factory.mktemp("previous")
+    run("git", "archive", f"--output={folder}/source.tar", PREVIOUS, *FOLDERS)
+    run("tar", "-C", folder, "-xf", folder / "source.tar")
+    return ":".join(str(folder / name) for name in FOLDERS)
+
+
+@contextmanager
+def writing(root: Path, name: str, python_path: str) -> Iterator[dict[str, Any]]:
+    """Write from another process. The result is complete after the block."""
+    command = ["env", f"PYTHONPATH={python_path}", sys.executable, "-c", WRITER, root, name]
+    result: dict[str, Any] = {}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT / "tests" / "cli", **pipes) as writer:
+        assert writer.stdout.readline(), "the writer did not start"
+        yield result
+        result.update(json.loads(writer.communicate()[0]))
+    assert result["writes"] > 0
+    assert result["problems"] == [0, 0, {}, []], "lost, repeated, errors, liars"
+
+
+def runs_previous(local: Local, previous: str) -> list[bool]:
+    """For the members, the supervisor and the gateway: whether they run the previous version."""
+    files = (local.root / name for name in ("supervisor.json", "gateway.json"))
+    pids = [*local.pids().values(), *(json.loads(file.read_text())["pid"] for file in files)]
+    return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
+
+
+@pytest.mark.parametrize("mode", ["Datacenter", "Internet"])
+def test_a_rolling_upgrade_loses_nothing(
+    cluster: Local,  # noqa: F811
+    previous: str,
+    mode: str,
+    tmp_path: Path,
+    tell: Callable[[str], None],
+) -> None:
+    old, port, manifest = Local(cluster.root), free_port(), tmp_path / "cluster.yaml"
+    old.command = ["env", f"PYTHONPATH={previous}", *old.command]
+    # At each checkpoint, members of both versions must agree on the digest of the state.
+    manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n  checkpointInterval: 20\n")
+    old.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
+    old.ok("put", "colour", "blue")
+    old.ok("doc edit", "notes", "--append", "body=Hello")
+    members = old.pids().keys()
+
+    assert runs_previous(cluster, previous) == [True] * 6
+    assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
+    with writing(old.root, "old", previous) as before, writing(old.root, "new", "") as after:
+        cluster.ok("restart")
+    assert runs_previous(cluster, previous) == [False] * 6
+
+    assert cluster.pids().keys() == members, "no member was replaced"
+    assert cluster.status()["mode"] == mode
+    cluster.wait("all are healthy", lambda: cluster.condition("Degraded")["status"] == "False")
+    assert cluster.condition("ByzantineFault")["status"] == "False"
+    assert "Hello" in cluster.ok("doc get", "notes")
+    assert cluster.ok("get", "colour") == "colour\nblue\n"
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=30) as response:
+        assert json.load(response)["health"] == "true"
+    for name, load in (("old", before), ("new", after)):
+        tell(f"{mode}, {name} client: {load['writes']} writes, longest pause {load['pause_s']} s")
