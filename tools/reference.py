@@ -1,4 +1,4 @@
-"""Write the reference pages for commands, metrics and errors from the code (`make reference`)."""
+"""Write the reference pages for commands, the client, metrics and errors (`make reference`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import grpc
 from prometheus_client import CollectorRegistry
 from prometheus_client.metrics import MetricWrapperBase
 
-from dwcp import errors
+from dwcp import Client, errors
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.wire.operations import Failure
 from dwcp_cli.data import EXIT_HELP
@@ -58,6 +58,25 @@ def commands_page() -> Iterator[str]:
             )
             yield f"{'##' if command is top else '###'} dwcp {path}"
             yield f"```text\n{command.get_help(context)}\n```"
+
+
+def client_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with the Python client's methods."""
+    yield "# Python client"
+    yield (
+        "These are the methods of `dwcp.Client`. For keys, leases and watches without asyncio,\n"
+        "use `dwcp.SyncClient`. See also [examples](../concepts/store.md) and [errors](errors.md)."
+    )
+    for name, member in inspect.getmembers(Client):
+        if name.startswith("_"):
+            continue
+        yield f"## {name}"
+        if callable(member):
+            # Annotations are strings: remove their quotes.
+            signature = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(inspect.signature(member)))
+            keyword = "async def" if inspect.iscoroutinefunction(member) else "def"
+            yield f"```python\n{keyword} {name}{signature}\n```"
+        yield (inspect.getdoc(member) or "").replace("\0", r"\0")
 
 
 def metrics_page() -> Iterator[str]:
@@ -127,6 +146,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "cli.md": commands_page,
+    "python.md": client_page,
     "metrics.md": metrics_page,
     "errors.md": errors_page,
 }
