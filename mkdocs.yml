@@ -6,7 +6,7 @@ strict: true
 use_directory_urls: false
 theme:
   name: material
-  font: false  # load nothing from other hosts
+  font: false  # only Mermaid, for drawings, is loaded from another host
   features: [navigation.sections, navigation.top, content.code.copy, search.suggest]
   palette:
     - media: "(prefers-color-scheme: light)"
