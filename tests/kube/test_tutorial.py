@@ -1,0 +1,26 @@
+"""The commands of the tutorial for Kubernetes do what it says."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+import pages
+from kube.product import ROOT
+from sandbox.cluster import Sandbox
+
+pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+
+
+def test_the_first_cluster(sandbox: Sandbox, namespace: str, tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    command = [*sandbox.enter, str(sandbox.programs / "kubectl"), f"--namespace={namespace}"]
+    (tmp_path / "kubectl").write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    (tmp_path / "kubectl").chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    environment = {**os.environ, **sandbox.environment(), "PATH": path}
+    pages.run(ROOT / "docs" / "tutorial" / "kubernetes.md", tmp_path, environment)
