@@ -2,8 +2,8 @@
 
     PYTHONPATH=tests python benchmarks/distances.py --write docs/concepts/modes.md
 
-Members run on this machine as processes. A proxy before every peer port holds everything back for
-half a round trip, and the client stands beside the members. `dwcp bench write` loads them: with one
+Members run on this machine as processes. A proxy in front of each peer port delays traffic by half
+a round trip, and the client runs next to the members. `dwcp bench write` loads them: with one
 client for the latency of a write, and with many for the throughput.
 """
 

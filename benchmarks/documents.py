@@ -1,12 +1,12 @@
-"""Real editing traces through our documents and, beside them, through pycrdt.
+"""Replays real editing traces with our documents and, for comparison, with pycrdt.
 
     python benchmarks/documents.py --traces DIR [--json FILE] [--write PAGE] [--only NAME]
 
 Each measurement runs in a process of its own, one after another: processor time of editing (one
 author's replica), of receiving (another replica takes all operations or updates, as bytes), and the
 resident memory that each of the two added. DIR holds traces as gzipped JSON (`patches`,
-`end_content`). pycrdt is measured where it is installed; it signs and verifies nothing, and counts
-positions in UTF-8 bytes, so that it takes only the traces that are ASCII.
+`end_content`). pycrdt is measured if it is installed; it signs and verifies nothing, and counts
+positions in UTF-8 bytes, so it runs only the ASCII traces.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
     python benchmarks/million.py --keys 1000000 --write docs/reference/memory.md
 
-Keys of 24 and values of 256 bytes. What a put among many keys costs is the processor time of all
-replicas; it is compared with that among 10,000, in the same run. Anonymous memory as in memory.py;
-resident memory also counts pages of the state's file.
+Keys of 24 and values of 256 bytes. The cost of a put is the processor time of all replicas. It is
+compared with the cost at 10,000 keys in the same run. Anonymous memory as in memory.py; resident
+memory also counts pages of the state's file.
 """
 
 from __future__ import annotations

@@ -2,10 +2,10 @@
 
     python benchmarks/operator_scale.py --clusters 200 --write docs/reference/operator-scale.md
 
-The operator's own loops run here, for as many DWCPClusters of four members. The API server is the
-tests' stand-in, in a process of its own, and beside it one signer answers for all Pods, each under
-a loopback address of its own: so nothing here is a replica or Kubernetes, but every round reads,
-probes, verifies and plans as it does there. What a real API server needs for its part is not shown.
+This runs the operator's real loops for the given number of four-member DWCPClusters. The API server
+is the tests' stand-in, in a separate process. One signer answers for all Pods, each on its own
+loopback address. There are no replicas and no Kubernetes, but every round reads, probes, verifies
+and plans as usual. The load on a real API server is not measured.
 """
 
 from __future__ import annotations

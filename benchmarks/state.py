@@ -1,4 +1,4 @@
-"""What a put costs on disk, by how many keys there are: the store alone, without the network.
+"""The cost of a put on disk, by number of keys. Measures the store alone, without the network.
 
     python benchmarks/state.py --keys 10000 1000000
 

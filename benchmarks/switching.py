@@ -4,7 +4,7 @@
 
 `dwcp up` starts four members; 64 clients that share one verifying client write without a break. In
 the first part Datacenter and Internet are forced in turn; in the second, under Raft, the leader's
-process is killed again and again, and the supervisor starts it anew. A pause is the longest time
+process is killed again and again, and the supervisor restarts it. A pause is the longest time
 without any answer from the order (or the kill) on, until a second after the next epoch has begun
 (or half a second after answers have come again).
 """
@@ -41,7 +41,7 @@ CLIENTS = 64
 SETTLE_S = 1.0
 SERVICE_S_MAX = 30.0
 READY_S_MAX = 120.0
-"""Whoever is killed again and again is started anew only after a while, each time a longer one."""
+"""A member that is killed repeatedly is restarted after a growing delay."""
 TARGETS_MS = {"switch": 300, "kill": 1000}
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 

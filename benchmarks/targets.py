@@ -1,11 +1,11 @@
-"""The targets for each mode, beside what four processes do over links of such a length.
+"""Compares each mode's targets with four processes over links with the matching delay.
 
     PYTHONPATH=tests python benchmarks/targets.py --seconds 15 --write docs/concepts/modes.md
 
-Four members run on this machine as processes; where sites are apart, a proxy before every peer
-port holds everything back (the kernel may not delay packets here). `dwcp bench write` loads them,
-with its client beside a member: once with one client, for the time that one operation takes, and
-once with many, for how many a second there can be. Every answer is verified by f+1 replies.
+Four members run on this machine as processes; between sites, a proxy in front of each peer port
+delays the traffic (the kernel may not delay packets here). `dwcp bench write` loads them, with its
+client beside a member: once with one client, for latency, and once with many, for throughput. Every
+answer is verified by f+1 replies.
 """
 
 from __future__ import annotations

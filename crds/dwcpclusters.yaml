@@ -1270,7 +1270,7 @@ spec:
                 type: array
                 default: []
                 items:
-                  description: What one client may do, as the members hold it.
+                  description: One client's rights, as stored in the cluster.
                   type: object
                   required:
                   - client

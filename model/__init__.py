@@ -10,7 +10,7 @@ docs/design/epochs.md explains the protocol. Read the modules in this order:
 - `slot`: the decision about the next epoch's record
 - `record`: what the new record says
 - `handover`: how members take over from others
-- `search`: how states are visited, and how a counterexample is told
+- `search`: how states are visited, and how a counterexample is printed
 - `removed`: what breaks without each rule
 
 The model needs nothing but Python. `python -m model --without final-needs-two-rounds` switches off

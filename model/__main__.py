@@ -29,7 +29,7 @@ CHECKS: tuple[Model[Any], ...] = (
 
 
 def check(model: Model[Any], states_max: int) -> bool:
-    """Search one model and print the result. True if nothing was violated."""
+    """Search one model and print the result. Returns True if nothing was violated."""
     print(model, end="\n  ", flush=True)
     started_s = time.monotonic()
     result = search(model, states_max)
@@ -64,7 +64,7 @@ def arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run what the command line asks for. 0: the rules hold, or a missing rule broke something."""
+    """Run the checks. Returns 0 if the rules hold, or if removing a rule broke something."""
     asked = arguments()
     if asked.list:
         width = max(map(len, REMOVED))

@@ -13,7 +13,7 @@ class Bounds:
     """The size of the cluster and of its history, and the rules that are switched off."""
 
     f: int = 1  # 3f+1 members, of which f may lie
-    liars: int = 1  # how many do: 0 or f
+    liars: int = 1  # actual liars: 0 or f
     terms: int = 2
     entries: int = 2  # the longest log
     pbft: bool = False

@@ -63,7 +63,7 @@ def usurp(state: State, bounds: Bounds) -> Steps:
 
 
 def lead_on(state: State) -> Steps:
-    """A leader loses an entry in a crash, leads on in the same term, and appends another one."""
+    """A leader loses an entry in a crash, keeps leading in its term, and appends another one."""
     for index, member in enumerate(state.members):
         term = last_term(member.log)
         if term not in member.leads or member.log[-1] != "A":

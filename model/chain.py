@@ -50,7 +50,7 @@ def terms(entries: Log) -> set[str]:
 def convicts(log: Log, other: Log) -> bool:
     """Whether two signed logs prove that a leader lied ("Proof of lying").
 
-    They do if both contain entries of one term after the point where they part.
+    They do if both contain entries of one term after the point where they diverge.
     """
     if agree(log, other):
         return False
@@ -61,5 +61,5 @@ def convicts(log: Log, other: Log) -> bool:
 
 
 def show(log: Log) -> str:
-    """A log as a reader sees it: "1A 2B"."""
+    """Format a log for output: "1A 2B"."""
     return " ".join(log[i : i + ENTRY] for i in range(0, len(log), ENTRY)) or "nothing"

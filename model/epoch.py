@@ -1,9 +1,9 @@
 """One epoch as a state machine: everything that members can do next.
 
-A state holds what the honest members know and have signed, and who leads each term. Messages need
-no place of their own: whatever was signed can arrive at any later time, or never. A member that
-crashes is one that takes no further step, and so is a member that has sealed the epoch: its SEAL
-shows what it holds then. So a state stands for all SEALs that could be sent in it.
+A state holds what the honest members know and have signed, and who leads each term. Messages are
+not modelled separately: anything that was signed can arrive at any later time, or never. A member
+that crashes is one that takes no further step, and so is a member that has sealed the epoch: its
+SEAL shows what it holds then. So a state stands for all SEALs that could be sent in it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Step = tuple[str, "State"]
 
 
 class Leader(NamedTuple):
-    """Who asks to lead a term, and from which log the votes let it continue."""
+    """A term's leader or candidate, and the log from which the votes let it continue."""
 
     lies: bool
     start: Log | None  # None: a lying primary shows each start that some VIEW-CHANGEs prove
@@ -69,7 +69,7 @@ class Epoch:
         return state._replace(members=tuple(sorted(state.members)))
 
     def violation(self, state: State) -> str | None:
-        """What must never happen, and did."""
+        """Describe the violated property, if any."""
         return properties.violation(state, self.bounds)
 
     def steps(self, state: State) -> Iterator[Step]:
@@ -90,7 +90,7 @@ class Epoch:
                     yield f"{name} cert-acks {show(cc)}.", state.change(index, new)
 
     def appends(self, state: State, index: int, member: Member) -> Iterator[Step]:
-        """An honest leader appends an entry. The term tells it apart, so one value is enough."""
+        """An honest leader appends an entry. The term identifies it, so one value is enough."""
         term = member.term
         leader = state.leaders[term - 1]
         if term in member.leads and leader and liars.elected(state, term, self.bounds):

@@ -1,8 +1,8 @@
 """Two changes of members in a row: epochs 0, 1 and 2. See "Changing members".
 
 Members fetch the state, say READY and leave, in any order. Nothing may depend on a member that has
-left: the state survives, and everybody who waits can go on. Liars say READY without the state and
-give it to nobody.
+left: the state survives, and every waiting member can continue. Liars say READY without the state
+and give it to nobody.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ NEWEST = 2
 class Node(NamedTuple):
     """An honest replica."""
 
-    epochs: tuple[int, ...]  # those in which it is a member
+    epochs: tuple[int, ...]  # the epochs in which it is a member
     holds: int = 0  # the latest epoch whose start it holds; -1 after it has left
     ready: tuple[int, ...] = ()
 
@@ -44,7 +44,7 @@ def is_old(state: State, node: Node) -> bool:
 
 
 def faulty(members: int) -> int:
-    """How many of so many members may lie."""
+    """The number of liars that a cluster of this size tolerates."""
     return (members - 1) // 3
 
 
@@ -66,7 +66,7 @@ class HandOver:
         return f"Members change twice, {' to '.join(self.names)}"
 
     def starts(self) -> Iterator[Step]:
-        """Epoch 1 is decided. f+1 honest members of epoch 0 hold its start, whoever else lies."""
+        """Epoch 1 is decided. For any choice of liars, f+1 honest old members hold its start."""
         everyone = sorted(frozenset().union(*self.groups))
         kept = faulty(len(self.groups[0])) + 1
         for lying in self.liars(everyone):
@@ -141,7 +141,8 @@ class HandOver:
         """A quorum of epoch 1 decides the next record.
 
         If the epoch has entries, the members that decide hold the state. If it is empty, its record
-        is enough to seal it, and who holds the start of epoch 1 also holds that of epoch 2.
+        is enough to seal it, and a member that holds the start of epoch 1 also holds that of epoch
+        2.
         """
         members = [index for index, node in enumerate(state.nodes) if 1 in node.epochs]
         able = [index for index in members if state.nodes[index].holds >= 1]
@@ -161,7 +162,7 @@ class HandOver:
         return State(NEWEST, state.liars, tuple(nodes))
 
     def violation(self, state: State) -> str | None:
-        """The state is never lost, and whoever waits can go on without the liars."""
+        """Check that the state is never lost, and that waiting members don't need the liars."""
         if max(node.holds for node in state.nodes) < state.epoch:
             return f"No honest member holds the start of epoch {state.epoch}."
         end = self.settle(state)
@@ -174,7 +175,7 @@ class HandOver:
         return None
 
     def settle(self, state: State) -> State:
-        """The state after everybody did what it can, with the liars silent."""
+        """The state after all possible honest steps, with the liars silent."""
         moved = True
         while moved:
             moved = False

@@ -1,9 +1,9 @@
 """What liars can show: every statement that they are able to sign.
 
-Liars are jokers. They vote for everybody, ack every log and confirm every CC, so that a quorum
-needs only the honest members that `Bounds.quorum` counts. They cannot forge signatures of others: a
-log that a liar shows consists of entries that their leaders signed, and a CC has a quorum behind
-it.
+Liars act as wildcards. They vote for everybody, ack every log and confirm every CC, so that a
+quorum needs only the honest members that `Bounds.quorum` counts. They cannot forge signatures of
+others: a log that a liar shows consists of entries that their leaders signed, and a CC has a quorum
+behind it.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def recovered(
     certified: tuple[Log, ...],
     bounds: Bounds,
 ) -> Recovered:
-    """What `recover` makes of every possible quorum of statements, with the logs shown in each.
+    """The result of `recover` for every quorum of statements, with the logs shown in each.
 
     `quorum` honest members make a statement, and the liars show whatever they like: any signed log
     and any CC.

@@ -47,7 +47,7 @@ def confirms(member: Member, log: Log, bounds: Bounds) -> bool:
 
 
 def contradictions(state: State, committed: Iterable[Log], final: tuple[Log, ...]) -> Iterator[str]:
-    """What is final, or committed by an honest leader, agrees with all that is committed later."""
+    """Entries that are final, or committed by an honest leader, must match all later commits."""
     for log in committed:
         for other in committed:
             if last_term(other) < last_term(log) or agree(log, other):

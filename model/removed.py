@@ -23,7 +23,7 @@ class Removed(NamedTuple):
 
     result: str
     model: Callable[[Off], Model[Any]]
-    with_it: Off = frozenset()  # other rules that would save the day
+    with_it: Off = frozenset()  # other rules that would hide the failure
 
 
 def epoch(terms: int, entries: int, **bounds: Any) -> Callable[[Off], Model[Any]]:

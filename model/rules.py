@@ -1,7 +1,7 @@
 """The rules of an honest member, named and ordered as in docs/design/epochs.md.
 
-Each rule takes the member and returns what the member is afterwards, or None if the member must
-refuse. Everything a member holds is on disk before others hear of it, so a crash changes nothing.
+Each rule takes the member and returns its new state, or None if the member must refuse. Everything
+a member holds is on disk before others hear of it, so a crash changes nothing.
 
 `off` names the rules that are switched off (see removed.py). To try a change, edit a rule here and
 run `python -m model`.
@@ -110,7 +110,7 @@ def statement(me: Member, off: Off = frozenset()) -> Statement:
 
 
 def seal(me: Member, off: Off = frozenset()) -> Member | None:
-    """SEAL: stop taking part in the epoch, and show what I hold."""
+    """SEAL: stop taking part in the epoch, and report the member's log."""
     return None if me.seal else me._replace(seal=statement(me, off))
 
 

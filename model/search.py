@@ -2,8 +2,8 @@
 
 A model says where it starts, which steps are possible in a state, and what is wrong with a state.
 The search visits every state once. Members are interchangeable, so a model names one state for all
-that differ only in who is who (`canonical`). The first violation found is the one with the fewest
-steps.
+that differ only in the members' names (`canonical`). The first violation found is the one with the
+fewest steps.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ STATES_MAX = 2_000_000
 
 
 class Model(Protocol[State]):
-    """What can be searched."""
+    """The interface of a searchable model."""
 
     def starts(self) -> Iterable[tuple[str, State]]:
         """The first states, each with a sentence about it."""
 
     def steps(self, state: State) -> Iterator[tuple[str, State]]:
-        """All that can happen next, each with a sentence about it."""
+        """All possible next states, each with a description of the step."""
 
     def canonical(self, state: State) -> State:
         """One state for all that differ only in the names of members."""
@@ -42,7 +42,7 @@ class Result:
     story: tuple[str, ...] = ()  # the steps that lead to the violation
 
     def __str__(self) -> str:
-        """The verdict, or the counterexample as a story."""
+        """The verdict, or the counterexample step by step."""
         if self.violation is None:
             end = "all visited" if self.exhausted else "STOPPED at the limit, not all visited"
             return f"holds: {self.states:,} states, {end}"
@@ -77,7 +77,7 @@ def search(model: Model[State], states_max: int = STATES_MAX) -> Result:
 
 
 def _story(model: Model[State], before: dict[State, State | None], end: State) -> Iterator[str]:
-    """Walk to `end` once more, this time with the members' own names."""
+    """Replay the path to `end` with the members' original names."""
     path = [end]
     while (earlier := before[path[-1]]) is not None:
         path.append(earlier)

@@ -2,8 +2,8 @@
 
 The values A, B, C are records, each with a valid set of SEALs behind it. "1B" stands for value B in
 view 1. f members lie: they sign whatever is asked of them, and show any prepared certificate that
-exists. Every primary lies, too: it proposes each value that it can justify, to whom it likes. An
-honest primary would do a part of this, so it needs no search of its own.
+exists. Every primary lies, too: it proposes each value that it can justify, to any member. An
+honest primary would do a subset of this, so it needs no search of its own.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Voter(NamedTuple):
 
 
 def prepare(me: Voter, vote: Vote) -> Voter | None:
-    """PREPARE what the primary proposes: one value in each view, and nothing below my view."""
+    """PREPARE the primary's proposal: one value per view, and none below the current view."""
     view = int(vote[0])
     if view < me.view or any(int(other[0]) == view for other in me.prepares):
         return None

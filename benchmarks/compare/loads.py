@@ -1,4 +1,4 @@
-"""Loads: so many clients, each with one operation of 256 bytes under way, for a while."""
+"""Runs N clients for a fixed time, each with one 256-byte operation in flight."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The marks that we set ourselves before measuring, and what was measured."""
+"""Compares the measurements with the targets that we set beforehand."""
 
 from __future__ import annotations
 

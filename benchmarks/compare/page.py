@@ -1,4 +1,4 @@
-"""Figures to JSON, a picture, and docs/reference/performance.md."""
+"""Writes the results as JSON, a chart, and docs/reference/performance.md."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """`dwcp demo`: four members on this machine, one killed, one lying; every claim is checked.
 
-The demo writes and reads all the time through the verifying client. It notes what was
-acknowledged, kills the primary, waits for the new view, checks every acknowledged write,
-waits for the killed member to catch up, makes the next primary lie, hands it the lead, and
-checks again. Whatever does not come true within its bound ends the demo with exit code 1.
+The demo writes and reads all the time through the verifying client. It notes what was acknowledged,
+kills the primary, waits for the new view, checks every acknowledged write, waits for the killed
+member to catch up, makes the next primary lie, hands it the lead, and checks again. If a step fails
+or times out, the demo exits with code 1.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class DemoFailedError(Exception):
-    """Something that the demo shows did not come true."""
+    """One of the demo's checks failed."""
 
 
 # --- load ------------------------------------------------------------------------------------
@@ -67,7 +67,7 @@ class Load:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Write and read while the body runs; a failure of theirs fails the body."""
+        """Write and read while the block runs. If that fails, the block fails too."""
         stop = asyncio.Event()
         try:
             async with asyncio.TaskGroup() as group:
@@ -195,7 +195,7 @@ class Cluster:
 
 
 async def wait_for(what: str, look_once: Callable[[], Awaitable[T | None]]) -> T:
-    """Look until the answer is not None; DemoFailedError after STEP_S_MAX."""
+    """Poll until the result is not None. Raises DemoFailedError after STEP_S_MAX."""
     deadline = time.monotonic() + STEP_S_MAX
     while time.monotonic() < deadline:
         if (found := await look_once()) is not None:
@@ -312,7 +312,7 @@ class Story:
         return liar
 
     async def _evidence(self, liar: str) -> str | None:
-        """What f+1 members' evidence says, once the cluster's status believes it."""
+        """The evidence of f+1 members, once it appears in the cluster's status."""
         conditions: list[dict[str, str]] = (await self.cluster.status())["conditions"]
         fault: dict[str, str] = next(c for c in conditions if c["type"] == "ByzantineFault")
         named = fault["status"] == "True" and fault["message"].startswith(f"{liar}: ")
@@ -327,7 +327,7 @@ class Story:
 
 
 async def run(cluster: Cluster) -> list[tuple[str, str]]:
-    """Play the whole story. Raises DemoFailedError and errors of the client."""
+    """Run all steps. Raises DemoFailedError and errors of the client."""
     await asyncio.to_thread(cluster.up)
     async with Client.from_directory(cluster.root) as client:
         load = Load(client)
@@ -356,8 +356,8 @@ async def run(cluster: Cluster) -> list[tuple[str, str]]:
 def demo(file: Path) -> None:
     """Watch four replicas agree, one killed, one lying."""
     began = time.monotonic()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it tears down as well
-    logging.getLogger("dwcp").addHandler(logging.NullHandler())  # lies are told by the table
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up in this case too
+    logging.getLogger("dwcp").addHandler(logging.NullHandler())  # the table reports lies
     root = Path(tempfile.mkdtemp(prefix="dwcp-demo-"))
     cluster = Cluster(_with_fixed_mode(file, root), root)
     click.echo(f"A cluster from {file}, in {root}:")
@@ -385,7 +385,7 @@ def _with_fixed_mode(file: Path, root: Path) -> Path:
 
 
 def _tear_down(cluster: Cluster) -> str | None:
-    """Stop everything and remove the directory; returns what could not be done."""
+    """Stop everything and remove the directory; returns any failure."""
     try:
         cluster.down()
     except (DemoFailedError, subprocess.TimeoutExpired) as error:

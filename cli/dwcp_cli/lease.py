@@ -20,7 +20,7 @@ def lease() -> None:
 @click.argument("ttl_s", metavar="SECONDS", type=click.IntRange(min=1))
 @options
 def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
-    """Make a lease of SECONDS."""
+    """Create a lease that lasts SECONDS."""
 
     async def run(client: Client) -> LeaseResult:
         return await client.lease_grant(ttl_s)

@@ -38,9 +38,9 @@ ASK_S_MAX: Final = 5.0
 )
 @OUTPUT
 def links(data_dir: Path, output: str) -> None:
-    """Show the measured links, the mode, and what every leader would cost.
+    """Show the measured links, the mode, and the predicted commit time for each leader.
 
-    Round trips are in milliseconds; - is not known. Rows are from, columns are to.
+    Round trips are in milliseconds, from the row's member to the column's. "-" means unknown.
     """
     record, said = asyncio.run(_ask_all(data_dir))
     if not said:
@@ -53,7 +53,7 @@ def links(data_dir: Path, output: str) -> None:
 
 
 def tree(record: EpochRecord, said: dict[str, StatusView]) -> dict[str, Any]:
-    """The links, what was decided, and the predictions, for programs."""
+    """The links, the decided mode and the predictions, in machine-readable form."""
     return {
         "links": {
             name: {peer.name: msgspec.to_builtins(_numbers(peer)) for peer in status.peers}
@@ -88,8 +88,8 @@ def delays_ms(record: EpochRecord, said: dict[str, StatusView]) -> list[list[flo
 def predictions(record: EpochRecord, said: dict[str, StatusView]) -> list[dict[str, Any]]:
     """What a commit would cost under every protocol and leader, the quickest first.
 
-    The leader measures how long its commits take. What exceeds the network's part there is the
-    time that members need for a round, and grows with each protocol's work in a round.
+    The leader measures how long its commits take. Subtracting the network delay leaves the time
+    that members need for a round. It grows with each protocol's work in a round.
     """
     from dwcp_replica.core.modes.predict import Costs, fitted_costs, ranking, work_per_round
 

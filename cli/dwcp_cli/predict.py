@@ -1,4 +1,4 @@
-"""`dwcp predict`: what a cluster that does not exist yet would cost, from a file of sites."""
+"""`dwcp predict`: estimates the latency of a planned cluster from a file of sites."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Site = Annotated[str, Meta(min_length=1, max_length=63)]
 
 
 class Sites(Struct, forbid_unknown_fields=True):
-    """Where members and a client would stand, and how far the sites are apart.
+    """The sites of the members and a client, and the delays between the sites.
 
     members: the site of each member. one_way_ms: delays by site and site, given once for both
     directions or once for each. within_ms: between two machines of one site. persist_ms and
@@ -37,7 +37,7 @@ class Sites(Struct, forbid_unknown_fields=True):
     handle_ms: Milliseconds = 0.0
 
     def delay_ms(self, one: str, other: str) -> float:
-        """From one site to another. Raises KeyError when the file does not say it."""
+        """The delay between two sites. Raises KeyError if the file does not list it."""
         if one == other:
             return self.within_ms
         there = self.one_way_ms.get(one, {}).get(other)
@@ -80,7 +80,7 @@ def predict(file: Path, output: str, *, measure: bool) -> None:
 
 
 def _measured(sites: Sites, prediction: Prediction) -> float:
-    """What the engine takes in the simulator, its members turned so that the leader is first."""
+    """The engine's latency in the simulator, with the members rotated to put the leader first."""
     from dwcp_replica.sim.calibration import simulated_ms
 
     at, client = prediction.leader, sites.client

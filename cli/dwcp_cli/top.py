@@ -30,7 +30,7 @@ DWCP: Final = (sys.executable, "-c", "from dwcp_cli import main; main()")
 
 @dataclass(frozen=True)
 class Speed:
-    """What the leader says: a store revision for each write, and the time that a commit takes."""
+    """The leader's figures: the store revision, which counts writes, and the commit time."""
 
     at_s: float
     revision: int
@@ -60,7 +60,7 @@ def top(data_dir: Path) -> None:
 
 
 def read_status(data: Path) -> dict[str, Any]:
-    """What the supervisor saw last."""
+    """The supervisor's latest status."""
     found: dict[str, Any] = json.loads((data / "status.json").read_bytes())
     return found
 
@@ -119,7 +119,7 @@ class Top(App[None]):
         yield Footer()
 
     async def on_mount(self) -> None:
-        """Look now, and then every second."""
+        """Refresh now, and then every second."""
         self.query_one("#members", DataTable).add_columns(*COLUMNS)
         await self.look()
         self.set_interval(LOOK_S, self.look)
@@ -158,7 +158,7 @@ class Top(App[None]):
         self._last = speed
 
     def _show_events(self) -> None:
-        """Add what the supervisor's log has that wasn't shown."""
+        """Show the new lines of the supervisor's log."""
         with (self._data / "supervisor.log").open("rb") as file:
             file.seek(self._read_bytes)
             new = file.read()

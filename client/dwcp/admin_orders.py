@@ -62,7 +62,7 @@ def change_fault(chain: RecordChain, names: Sequence[str], ready: Collection[str
 
 
 def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
-    """The admin's order that these be the members after the current record."""
+    """Sign an order that sets the members of the epoch after the current record."""
     record = chain.current
     unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
     return _signed(chain, unsigned, admin)
@@ -124,7 +124,7 @@ def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Inv
 
 
 def next_names(cluster: str, used: Collection[str], count: int) -> list[str]:
-    """Names that nobody had: CLUSTER-N with the smallest numbers above all that were used."""
+    """Unused names: CLUSTER-N with the smallest numbers above all that were ever used."""
     prefix = f"{cluster}-"
     numbers = [
         int(name.removeprefix(prefix))

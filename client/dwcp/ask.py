@@ -1,4 +1,4 @@
-"""Ask several members at once, so that one that hangs does not delay what the others answer."""
+"""Asks several members at once, so that one that hangs does not delay the others' answers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def as_answered(
 ) -> AsyncIterator[Iterator[Awaitable[T]]]:
     """Run all at once, and give their results in the order in which they arrive.
 
-    Leave the block as soon as the answers are enough: what still runs then is cancelled.
+    Leave the block as soon as you have enough answers. The remaining calls are cancelled.
 
         async with as_answered(ask(member) for member in members) as answers:
             for answer in answers:

@@ -1,15 +1,15 @@
-"""One verified stream of events for all watches that it covers.
+"""Shares one verified stream of events among all watches that it covers.
 
-Replicas are asked for few streams, however many watches there are: each event is verified once
-(watch_core.py) and handed to every watch that it is for, as the same object.
+The client opens few streams, however many watches it has. Each event is verified once
+(watch_core.py), and the same object is delivered to every matching watch.
 
     add ──> a stream covers the watch ──> it joins, and gets the recent events that it lacks
       └───> none does ──> a stream of its own, which others may join
 
-A watch that begins in the past, or whose consumer was slow, thus catches up on its own stream. That
-is merged into a wider one as soon as the wider one still has all that comes next. Above
-STREAMS_MAX, one stream is opened that covers everything watched, and takes the others over. If this
-client may not read all of that, each watch goes back to a stream of its own.
+A watch that starts in the past, or whose consumer was slow, catches up on its own stream. That
+stream is merged into a wider one as soon as the wider one has all the following events. Above
+STREAMS_MAX, one stream that covers all watched keys replaces the others. If this client may not
+read all of those keys, each watch goes back to its own stream.
 
 `position` is always a revision up to which everything is delivered. Sans-IO, as session.py.
 """
@@ -34,11 +34,11 @@ RECENT_BYTES_MAX: Final = 4 * 1024 * 1024
 PROGRESS_S: Final = 5.0
 """How often a watch without changes gets the current revision."""
 HURRY_S: Final = 0.05
-"""Watches of one stream that are in a hurry within this time share the question."""
+"""Progress requests on one stream within this time are sent as one."""
 ALL: Final = b"\0"
-"""As the end of an interval: it has none."""
+"""The range end of an interval without an upper bound."""
 PREFIX_BYTES_MAX: Final = 256
-"""Watches of longer keys are found by the beginnings of these."""
+"""Watches of longer keys are indexed by a prefix of this length."""
 
 
 class News(Struct, frozen=True):
@@ -49,7 +49,7 @@ class News(Struct, frozen=True):
 
 
 class Interest(Struct, frozen=True):
-    """What a watch wants to hear of. An empty `range_end` means the one key."""
+    """The events that a watch selects. An empty `range_end` means a single key."""
 
     key: bytes
     range_end: bytes
@@ -73,7 +73,7 @@ class Interest(Struct, frozen=True):
 
 
 class Subscriber(Protocol):
-    """A watch, as far as a stream knows it. `position` counts while it is on no stream."""
+    """A stream's view of a watch. `position` is valid only while it is on no stream."""
 
     interest: Interest
     position: int
@@ -83,19 +83,19 @@ class Subscriber(Protocol):
         ...
 
     def fail(self, failure: errors.DWCPError) -> None:
-        """End, after what is queued."""
+        """End the watch after the queued events."""
         ...
 
     @property
     def is_full(self) -> bool:
-        """True when its consumer has enough for now."""
+        """True if the consumer's queue is full."""
         ...
 
 
 class Audience:
-    """Subscribers by what they watch; those of a key are found without a look at all others.
+    """An index of subscribers, which finds those of a key without scanning all of them.
 
-    An interval is filed under what its bounds have in common: every key in it begins so.
+    An interval is indexed by the common prefix of its bounds, which all its keys share.
     """
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class Audience:
             yield from those
 
     def add(self, subscriber: Subscriber) -> None:
-        """Let a subscriber hear."""
+        """Add a subscriber."""
         self._count += 1
         interest = subscriber.interest
         if interest not in self._by_interest:
@@ -120,7 +120,7 @@ class Audience:
         self._by_interest[interest][subscriber] = None
 
     def remove(self, subscriber: Subscriber) -> None:
-        """Let it hear no more."""
+        """Remove a subscriber."""
         interest, prefix = subscriber.interest, _common(subscriber.interest)
         self._count -= 1
         del self._by_interest[interest][subscriber]
@@ -130,7 +130,7 @@ class Audience:
                 del self._by_prefix[prefix]
 
     def tell(self, news: News) -> list[Subscriber]:
-        """Hand news to those whom they are for, the same object to equal ones; who got them."""
+        """Deliver news to matching subscribers and return them. Equal ones share an object."""
         wanted: dict[Interest, list[WatchEvent]] = {}
         for event in news.events:
             for interest in self._interested(event.kv.key):
@@ -140,7 +140,7 @@ class Audience:
             if (own := _shown(news, interest, events)) is None:
                 continue
             for subscriber in self._by_interest[interest]:
-                if subscriber.position < news.revision:  # else it begins later
+                if subscriber.position < news.revision:  # otherwise the watch starts later
                     subscriber.take(own)
                     told.append(subscriber)
         return told
@@ -153,7 +153,7 @@ class Audience:
 
 
 def _common(interest: Interest) -> bytes:
-    """The beginning of every key in the interval, or a part of it."""
+    """A prefix that all keys in the interval share."""
     first, end = interest.key[:PREFIX_BYTES_MAX], interest.end or b""
     pairs = enumerate(zip(first, end, strict=False))
     return first[
@@ -173,7 +173,7 @@ def _shown(news: News, interest: Interest, events: Sequence[WatchEvent]) -> News
 
 
 class Stream:
-    """A watch of the cluster, `number`, and the subscribers that hear of it."""
+    """A watch on the cluster, identified by `number`, and its subscribers."""
 
     def __init__(self, number: int, interest: Interest, position: int) -> None:
         self.number = number
@@ -189,11 +189,11 @@ class Stream:
         self._told_s = self.hurried_s = -math.inf
 
     def can_serve(self, interest: Interest, position: int) -> bool:
-        """True when a watch of this, with everything up to `position`, misses nothing here."""
+        """True if a watch with this interest can continue here from `position` without a gap."""
         return not self.paused and self.floor <= position and self.interest.covers(interest)
 
     def join(self, subscriber: Subscriber) -> None:
-        """Let a subscriber hear, first of what it lacks."""
+        """Add a subscriber, and deliver the events that it has missed."""
         replayed = Audience()
         replayed.add(subscriber)
         for news, _ in self._recent:
@@ -202,7 +202,7 @@ class Stream:
         self.audience.add(subscriber)
 
     def leave(self, subscriber: Subscriber) -> None:
-        """Let it hear no more; it may go on elsewhere from its position."""
+        """Remove a subscriber. It can continue on another stream from its position."""
         subscriber.position = max(subscriber.position, self.position)
         self.audience.remove(subscriber)
         self.hurried.pop(subscriber, None)
@@ -223,12 +223,12 @@ class Stream:
             hurried, self.hurried = self.hurried, {}
             for subscriber in told:
                 hurried.pop(subscriber, None)
-            for subscriber in hurried:  # one that begins in the future lacks nothing before
+            for subscriber in hurried:  # a watch that starts in the future needs no earlier events
                 subscriber.take(News(max(news.revision, subscriber.position), ()))
         return told
 
     def _keep(self, news: News) -> None:
-        """Remember news for those who join, within bounds."""
+        """Buffer a limited amount of news for later subscribers."""
         size_bytes = sum(map(size_bytes_of, news.events))
         self._recent.append((news, size_bytes))
         self._events += len(news.events)
@@ -241,20 +241,20 @@ class Stream:
 
 
 class Streams:
-    """All streams of a client. The shell passes on what `core` says, until that is silent."""
+    """All streams of a client. The shell passes in the output of `core` until there is none."""
 
     def __init__(self, core: WatchCore) -> None:
         self._core = core
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[Subscriber, Stream] = {}
         self._too_wide = False
-        """Not all that is watched together may be read."""
+        """The client may not read the range that covers all watches."""
 
     def __len__(self) -> int:
         return len(self._streams)
 
     def add(self, subscriber: Subscriber) -> None:
-        """Let a subscriber hear of everything after its position."""
+        """Subscribe to all events after the subscriber's position."""
         if (stream := self._find(subscriber)) is not None:
             return self._join(stream, subscriber)
         wanted = subscriber.interest
@@ -265,24 +265,24 @@ class Streams:
         return None
 
     def remove(self, subscriber: Subscriber) -> None:
-        """Let it hear no more."""
+        """Remove a subscriber."""
         stream = self._stream_of.pop(subscriber, None)
         if stream is not None:
             stream.leave(subscriber)
             self._end_unheard(stream)
 
     def remembers(self, subscriber: Subscriber) -> bool:
-        """True when past events that a new subscriber wants are at hand; they may be compacted."""
+        """True if the past events for a new subscriber are buffered. They may be compacted."""
         stream = self._find(subscriber)
         return stream is not None and subscriber.position < stream.position
 
     def position(self, subscriber: Subscriber) -> int:
-        """Up to which revision everything was handed to a subscriber."""
+        """The revision up to which a subscriber has received all events."""
         stream = self._stream_of.get(subscriber)
         return max(subscriber.position, 0 if stream is None else stream.position)
 
     def resume(self, subscriber: Subscriber) -> None:
-        """The consumer takes more again."""
+        """Resume delivery, because the consumer has room again."""
         stream = self._stream_of.get(subscriber)
         if stream is None:
             self.add(subscriber)
@@ -291,7 +291,7 @@ class Streams:
             self._core.pause(stream.number, paused=False)
 
     def hurry(self, subscriber: Subscriber, now_s: float) -> None:
-        """Have it told at once how far the history has come."""
+        """Request an immediate progress notification."""
         stream = self._stream_of.get(subscriber)
         if stream is not None:
             stream.hurried[subscriber] = None
@@ -300,7 +300,7 @@ class Streams:
                 self._core.hurry(stream.number)
 
     def take(self, news: Delivery | Cancelled | Denied, now_s: float) -> None:
-        """Pass on what the core has found out about a stream."""
+        """Pass the core's output for a stream to its subscribers."""
         stream = self._streams.get(news.watch)
         if stream is None:
             return
@@ -336,7 +336,7 @@ class Streams:
         return stream
 
     def _unite(self) -> None:
-        """Open a stream of all that is watched; it takes over the streams that are up to date."""
+        """Open one stream for all watched keys. It replaces the streams that are up to date."""
         newest = max(stream.position for stream in self._streams.values())
         fresh = [s for s in self._streams.values() if s.position >= newest - RECENT_EVENTS_MAX]
         interest = _hull(stream.interest for stream in fresh)
@@ -349,7 +349,7 @@ class Streams:
             self._hold(stream, subscriber)
 
     def _hold(self, stream: Stream, subscriber: Subscriber) -> None:
-        """Give a slow consumer time: alone its stream waits; others go on without it."""
+        """Pause a slow consumer's stream, or detach the consumer if the stream is shared."""
         if self._stream_of.get(subscriber) is not stream:
             return
         if len(stream.audience) > 1:
@@ -359,7 +359,7 @@ class Streams:
             self._core.pause(stream.number, paused=True)
 
     def _merge(self, newest: Stream) -> None:
-        """Let one stream take over others, or be taken over."""
+        """Merge other streams into this one, or this one into another."""
         for other in list(self._streams.values()):
             if other is newest or newest.number not in self._streams:
                 continue
@@ -370,7 +370,7 @@ class Streams:
                     break
 
     def _dissolve(self, stream: Stream) -> list[Subscriber]:
-        """End a stream; its subscribers."""
+        """End a stream and return its subscribers."""
         subscribers = list(stream.audience)
         for subscriber in subscribers:
             self.remove(subscriber)
@@ -386,7 +386,7 @@ class Streams:
             self._core.remove(stream.number)
 
     def _denied(self, stream: Stream, message: str) -> None:
-        """Whoever asked for exactly this is refused; the others may still read their part."""
+        """Fail the watches of exactly this range. The others may still read their part."""
         refused = errors.Refused(errors.PERMISSION_DENIED, f"{message:.500}")
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
@@ -399,7 +399,7 @@ class Streams:
 
 
 def _hull(interests: Iterable[Interest]) -> Interest:
-    """All keys that begin as all of these do. So the next watch of such a key finds a stream."""
+    """All keys with the common prefix of these interests, so later watches can join, too."""
     those = list(interests)
     ends = [one.end for one in those]
     end = ALL if None in ends else max(one for one in ends if one is not None)

@@ -79,7 +79,7 @@ class Calls(ABC):
     async def _answered(
         self, operations: tuple[Operation, ...], timeout_ms: int | None
     ) -> Answered:
-        """Have operations executed together."""
+        """Execute operations together, and wait for the answer."""
 
     @abstractmethod
     def _header(self, answered: Answered) -> Header:
@@ -238,7 +238,7 @@ class Calls(ABC):
     # --- access ------------------------------------------------------------------------------
 
     async def access(self, client: bytes, *, timeout_ms: int | None = None) -> Access | None:
-        """What the client with this public key may do; None: everything."""
+        """The rights of the client with this public key. None means all rights."""
         _, result = await self.ask(AccessGetRequest(client), AccessGetResponse, timeout_ms)
         return result.access
 

@@ -20,10 +20,10 @@ _Stamp = tuple[int, int, int]
 
 
 class TlsFiles(Struct, frozen=True):
-    """A certificate and its key, PEM files in the shape of cert-manager.
+    """A certificate and its key, as PEM files in cert-manager's layout.
 
-    authority: callers must show a certificate that one of these vouches for; None lets anybody in.
-    protocols: what is spoken on the port (ALPN), the preferred one first.
+    authority: clients need a certificate signed by one of these; None accepts all clients.
+    protocols: the port's ALPN protocols, the preferred one first.
     """
 
     certificate: Path
@@ -32,13 +32,13 @@ class TlsFiles(Struct, frozen=True):
     protocols: tuple[str, ...] = ()
 
     def context(self) -> ssl.SSLContext:
-        """The context of the accepting side, from what the files hold now.
+        """Create a server context from the current files.
 
-        Raises OSError or ssl.SSLError when they are missing or do not belong together.
+        Raises OSError or ssl.SSLError when they are missing or do not match.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # a key that wants a password is refused: the library would ask a terminal for it
+        # reject encrypted keys: the library would prompt for the password on a terminal
         context.load_cert_chain(self.certificate, self.key, password="")
         if self.authority is not None:
             context.load_verify_locations(self.authority)
@@ -60,7 +60,7 @@ def _stamp(path: Path) -> _Stamp:
 
 
 class Renewed:
-    """The files' newest contents that fit together. Raises what `TlsFiles.context` does."""
+    """The newest matching certificate and key. Raises the same errors as `TlsFiles.context`."""
 
     def __init__(self, files: TlsFiles) -> None:
         self.files = files
@@ -75,7 +75,7 @@ class Renewed:
             if stamps == self._stamps:
                 return False
             context = self.files.context()
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # includes ssl.SSLError
             if str(error) != self._told:
                 _log.warning("%s cannot be used yet: %s", self.files.certificate, error)
             self._told = str(error)
@@ -96,12 +96,12 @@ def renewing_context(files: TlsFiles) -> ssl.SSLContext:
         renewed.look()
         connection.context = renewed.context
 
-    outer.sni_callback = choose  # is called without a name too
+    outer.sni_callback = choose  # also called without a server name
     return outer
 
 
 class FollowedAuthority(ssl.SSLContext):
-    """A client's context that trusts what a file of authorities holds when it connects.
+    """A client's TLS context that reloads its file of authorities when it connects.
 
     Old authorities stay trusted until the process ends, so their certificates work until they
     expire. Create one with `follow`.

@@ -31,8 +31,10 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class Found(Struct, frozen=True):
-    """What a client needs of a directory. `records` are those of later epochs, unchecked: members
-    may have changed since genesis."""
+    """The files that a client needs from a directory.
+
+    `records` are the unverified records of later epochs: members may have changed since genesis.
+    """
 
     genesis: SignedGenesis
     key: Ed25519Signer
@@ -94,7 +96,7 @@ def trust_in(directory: Path) -> Trust:
 
 
 def checked(signed: SignedGenesis) -> EpochRecord:
-    """The record of a complete genesis whose signatures hold. Raises BadCluster."""
+    """Verify a complete genesis and return its record. Raises BadCluster."""
     problem = check_genesis(signed, Ed25519Verifier())
     if problem is None and not is_complete(signed):
         problem = "not every member has signed the genesis yet: wait until the cluster has started"

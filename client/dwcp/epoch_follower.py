@@ -1,7 +1,7 @@
 """Keeps a client's epoch records up to date by asking the members for new ones.
 
 All members are asked at once, and the first record that verifies is taken. A member that accepts
-connections and never answers delays nothing: the others are asked again while it is awaited.
+connections and never answers delays nothing: the others are asked again in the meantime.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from dwcp.wire.records import EpochRecord, Member
 ASK_S_MAX: Final = 5.0
 AGAIN_S_MIN: Final = 0.1
 AGAIN_S_MAX: Final = 1.0
-"""Between two rounds of questions; longer after each round that brought nothing."""
+"""The longest delay between two rounds of requests. It grows after each round without news."""
 
 
 def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
-    """Why a key may do nothing under this record; None when it is a client's."""
+    """Why a key has no access under this record, or None if it belongs to a client."""
     if record.has_client(key):
         return None
     return errors.Refused(
@@ -47,14 +47,14 @@ class RecordRequests:
         return members
 
     def over(self, member: int) -> None:
-        """A member has answered, or its time is over."""
+        """A member has answered or timed out."""
         self._asked.discard(member)
 
 
 class EpochFollower:
     """Fetches records when a newer epoch is mentioned, or when members refuse this client.
 
-    `ask` fetches what a member shows after an epoch, `learn` takes it.
+    `ask` fetches a member's records after an epoch, and `learn` processes them.
     """
 
     def __init__(
@@ -76,19 +76,19 @@ class EpochFollower:
         self.look()
 
     def look(self) -> None:
-        """Ask if a replica has answered in an epoch that is not known here."""
+        """Fetch records if a replica has answered in an unknown epoch."""
         if self._checker.wants_records:
             self._wake.set()
 
     def left(self) -> None:
-        """Too few members are connected to answer: those that went may have been replaced.
+        """Too few members are connected to answer. The missing ones may have been replaced.
 
-        One that stops is given the time to do so.
+        A member that is shutting down gets time to finish.
         """
         asyncio.get_running_loop().call_later(AGAIN_S_MAX, self.doubt)
 
     def doubt(self) -> None:
-        """A record may say who the members or the clients are now, and nothing else does."""
+        """Check for a new record, the only way to learn of changed members or clients."""
         self._doubts = True
         self._wake.set()
 

@@ -2,9 +2,9 @@
 
 Each record is decided by a quorum of the members of the one before, so anyone who trusts one record
 can check all that follow (epochs.md, Changing members). Old keys are the danger: a removed member's
-key, stolen later, can sign another future for its old epoch. A client that was offline therefore
-starts from a fresh anchor, the hash of the current record, signed by the admin key; from genesis
-alone the chain proves only that no quorum of old keys was stolen.
+key, stolen later, can sign a different successor of its old epoch. A client that was offline
+therefore starts from a fresh anchor, the hash of the current record, signed by the admin key; from
+genesis alone the chain proves only that no quorum of old keys was stolen.
 
 Pure: no clock, no randomness, no I/O.
 """
@@ -44,8 +44,8 @@ class Anchor(Struct, frozen=True):
 class Invitation(Struct, frozen=True):
     """What a new replica needs to join: genesis, the records since, and an anchor of the newest.
 
-    With the anchor the records are as good as the admin's word; without one, stolen old keys could
-    have made them.
+    With the anchor, the admin vouches for the records. Without one, they could have been forged
+    with stolen old keys.
     """
 
     genesis: SignedGenesis
@@ -54,7 +54,7 @@ class Invitation(Struct, frozen=True):
 
 
 class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
-    """The records after genesis as a file keeps them; a wire message holds some of them only."""
+    """All records after genesis, as stored in a file. A wire message holds only some of them."""
 
     records: tuple[CertifiedRecord, ...] = ()
 
@@ -68,7 +68,7 @@ def records_file(certified: Iterable[CertifiedRecord]) -> bytes:
 
 
 def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
-    """What a file of epoch records holds, unchecked. Raises msgspec.DecodeError."""
+    """Decode a file of epoch records without verifying them. Raises msgspec.DecodeError."""
     return _decode_file(file).records
 
 
@@ -117,7 +117,7 @@ class RecordChain:
 
     @property
     def records(self) -> Sequence[EpochRecord]:
-        """All of them; the position is the epoch."""
+        """All records, indexed by epoch."""
         return self._records
 
     def record(self, epoch: int) -> EpochRecord | None:
@@ -127,7 +127,7 @@ class RecordChain:
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
         """Add the following records. Returns why the first invalid one fails, or None.
 
-        Records that are known already are passed over.
+        Known records are skipped.
         """
         for one in certified:
             if one.record.epoch <= self.current.epoch:
@@ -139,7 +139,7 @@ class RecordChain:
         return None
 
     def add(self, certified: CertifiedRecord) -> None:
-        """Take a record that was checked."""
+        """Append a verified record."""
         assert certified.record.epoch == len(self._records), "records come in order"
         self.certified.append(certified)
         self._records.append(certified.record)

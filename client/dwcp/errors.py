@@ -1,15 +1,15 @@
-"""What can go wrong for a caller, by what it says about the operation.
+"""The client's errors, grouped by whether the operation was executed.
 
 DWCPError
 ├── NotExecuted            the operation changed nothing
-│   ├── Refused            the cluster said no; `code` is a gRPC status code, as etcd uses it
-│   │   ├── Compacted      what a watch asks for is no longer kept
-│   │   └── TooLarge       the operation is larger than the cluster takes
+│   ├── Refused            the cluster refused; `code` is a gRPC status code, as etcd uses it
+│   │   ├── Compacted      the watch's revision was compacted
+│   │   └── TooLarge       the operation is larger than the cluster accepts
 │   ├── Busy               this client's own queue is full
 │   └── TimedOut           the deadline passed before the operation left this client
-├── Indeterminate          it may have been executed, or may be yet
+├── Indeterminate          it may have been executed, or may be later
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
-├── BrokenAnswer           f+1 replicas agree on an answer that does not fit the question
+├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
 ├── BadCluster             the genesis or the client key is not valid
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
@@ -58,7 +58,7 @@ class Compacted(Refused):
 
 
 class TooLarge(Refused):
-    """The operation is larger than the cluster takes."""
+    """The operation is larger than the cluster accepts."""
 
     def __init__(self, size_bytes: int, size_bytes_max: int) -> None:
         super().__init__(
@@ -77,7 +77,7 @@ class TimedOut(NotExecuted):
 
 
 class Indeterminate(DWCPError):
-    """Whether the operation was executed is not known: read before you repeat it."""
+    """The operation may or may not have been executed. Read before you retry it."""
 
 
 class NotEnoughReplies(Indeterminate):
@@ -85,7 +85,7 @@ class NotEnoughReplies(Indeterminate):
 
 
 class BrokenAnswer(DWCPError):
-    """f+1 replicas signed an answer that does not fit the question.
+    """f+1 replicas signed an answer that does not match the request.
 
     Either more than f replicas are faulty, or they speak a newer protocol than this client.
     """

@@ -18,7 +18,7 @@ from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.records import Member
 
 TLS_END_S: Final = 0.02
-"""A TLS transport that was closed ends in later rounds of the loop, and tells nobody when."""
+"""A TLS transport finishes closing in later iterations of the loop, without a notification."""
 RECORDS_BYTES_MAX: Final = 4 * 1024 * 1024
 
 _decode_records: Callable[[bytes], Records] = decoder_of(Records)
@@ -26,7 +26,7 @@ _decode_records: Callable[[bytes], Records] = decoder_of(Records)
 
 @asynccontextmanager
 async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
-    """A session for single questions.
+    """An HTTP session for one-off requests.
 
     Connections aren't kept: an idle one would still be open when the caller's loop ends. Addresses
     aren't kept: a replaced Pod has a new one under the same name.
@@ -43,7 +43,7 @@ async def records_of(
     after: int,
     trust: aiohttp.Fingerprint | ssl.SSLContext | bool,
 ) -> tuple[CertifiedRecord, ...]:
-    """The records after epoch `after` that a replica shows, unchecked; none when it does not."""
+    """Fetch a replica's records after epoch `after`, unverified. Empty if that fails."""
     where = f"{member.client.rstrip('/')}/dwcp/v1/epochs?from={after}"
     try:
         async with asyncio.timeout(ASK_S_MAX), http.get(where, ssl=trust) as response:

@@ -17,7 +17,7 @@ from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.status import StatusView
 
 ASK_S_MAX: Final = 1.0
-"""A member on another continent answers sooner; one that is stopped shows within 2 s."""
+"""Long enough for a member on another continent, and detects a stopped one within 2 s."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -29,7 +29,7 @@ class NoReportError(Exception):
 
 
 async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member) -> StatusView:
-    """A member's report, its signature checked. Raises NoReportError."""
+    """Fetch a member's report and verify its signature. Raises NoReportError."""
     nonce = secrets.token_bytes(32)
     url = f"{member.client}/dwcp/v1/status?nonce={nonce.hex()}"
     try:

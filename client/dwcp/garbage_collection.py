@@ -1,4 +1,4 @@
-"""Python's garbage collector, for programs that answer thousands of requests a second."""
+"""Tunes Python's garbage collector for programs that serve thousands of requests a second."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import gc
 from typing import Final
 
 OBJECTS: Final = 50_000
-"""New objects, less those that were freed, between two collections; Python's default is 700."""
+"""Allocations minus deallocations between two collections. Python's default is 700."""
 
 
 def collect_rarely(objects: int = OBJECTS) -> None:
-    """Leave alone what was loaded so far, and look for cycles seldom.
+    """Exclude all existing objects from garbage collection, and collect less often.
 
     Almost everything is freed by its reference count. With Python's defaults, looking for the rest
     took a sixth of a gateway's processor time.

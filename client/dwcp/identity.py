@@ -1,4 +1,4 @@
-"""Ed25519 keys: made, kept in files, used to sign and to verify (PyNaCl; RFC 8032)."""
+"""Creates and stores Ed25519 keys, and signs and verifies with them (PyNaCl; RFC 8032)."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ KEY_FILE_MODE: Final = 0o600
 
 
 class KeyFileError(Exception):
-    """A key file is missing, too open, or not a key; the message says what to do."""
+    """A key file is missing, invalid, or has loose permissions. The message says what to do."""
 
 
 class Ed25519Signer:
-    """Signs with one private key, which never leaves this object but to its own file."""
+    """Signs with one private key. The key leaves this object only to be saved in its file."""
 
     def __init__(self, seed: bytes) -> None:
         self._key = SigningKey(seed)
@@ -65,7 +65,7 @@ class Ed25519Signer:
 
     @property
     def seed(self) -> bytes:
-        """The private key: 32 bytes. For the file that keeps it, nothing else."""
+        """The private key: 32 bytes. Use it only to store the key."""
         return bytes(self._key)
 
     @property
@@ -88,9 +88,9 @@ def _verified(public_key: bytes, message: bytes, signature: bytes) -> bytes:
 class Ed25519Verifier:
     """Verifies signatures, and caches a limited number of valid ones.
 
-    The memory lets a shell check signatures on other threads first (`check`, then `remember`
-    on the loop's own thread): the core asks the same question and finds it answered. Only good
-    signatures are remembered, each as one digest.
+    The cache lets a shell check signatures on other threads first (`check`, then `remember` on the
+    loop's own thread): the core's own check is then a cache hit. Only valid signatures are cached,
+    each as one digest.
     """
 
     def __init__(self, remembered_max: int = 65_536) -> None:
@@ -100,7 +100,7 @@ class Ed25519Verifier:
 
     @staticmethod
     def check(public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True only when the signature is valid; touches no memory, so any thread may call it."""
+        """True only if the signature is valid. Bypasses the cache, so any thread may call it."""
         if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
             return False
         try:
@@ -110,11 +110,11 @@ class Ed25519Verifier:
         return True
 
     def knows(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """True when this signature was found good before."""
+        """True if this signature is cached as valid."""
         return _verified(public_key, message, signature) in self._good
 
     def remember(self, public_key: bytes, message: bytes, signature: bytes) -> None:
-        """Note a signature that `check` found good. Call from one thread only."""
+        """Cache a signature that passed `check`. Call from one thread only."""
         self._keep(_verified(public_key, message, signature))
 
     def _keep(self, name: bytes) -> None:

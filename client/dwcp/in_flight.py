@@ -1,4 +1,4 @@
-"""The requests of a session that are under way, and the outputs for its shell."""
+"""A session's requests in flight, and the outputs for its shell."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ NEVER_EXECUTED: Final = {
     "oversize": INVALID_ARGUMENT,
     "signature": PERMISSION_DENIED,
 }
-"""Reasons of Rejected that rest on the envelope's bytes alone, with the gRPC code for each."""
+"""Reasons of Rejected that depend on the envelope's bytes alone, with the gRPC code for each."""
 
 _CODES: Final = {**NEVER_EXECUTED, "unknown-client": PERMISSION_DENIED}
 INDETERMINATE: Final = {5, PERMISSION_DENIED, 9}
-"""Codes of an EnvelopeFailure after which the envelope may have been executed all the same: the
-session is gone, the client was revoked, the sequence number is used or too far ahead."""
+"""Codes of an EnvelopeFailure after which the envelope may still have been executed: the session is
+gone, the client was revoked, the sequence number is used or too far ahead."""
 
 
 class Output(Struct):
@@ -38,7 +38,7 @@ class Output(Struct):
 
 
 class InFlight(Struct):
-    """An envelope whose fate is not known yet; `session` 0 is the one that opens a session.
+    """An envelope whose outcome is not known yet. With `session` 0, it opens a session.
 
     Nobody waits for the tickets in `gone` any more.
     """
@@ -59,7 +59,7 @@ class InFlight(Struct):
     gone: set[int] = field(default_factory=set)
 
     def progress(self, needed: int) -> Progress:
-        """How far it has come; `needed` equal replies answer it."""
+        """The envelope's progress towards `needed` equal replies."""
         collector = self.collector
         return Progress(
             sent=True,
@@ -72,7 +72,7 @@ class InFlight(Struct):
 
 
 def declined(rejection: Rejection) -> Declined:
-    """The outcome of what was rejected and never executed."""
+    """The outcome of a request that was rejected and never executed."""
     code = _CODES.get(rejection.reason, FAILED_PRECONDITION)
     return Declined(code, f"{rejection.message:.500} ({rejection.reason})")
 

@@ -34,7 +34,7 @@ class Leases(Protocol):
 class KeptLease:
     """Granted on entry, renewed three times per time to live, revoked on exit.
 
-    `lost` is set when the lease ended without being asked to: its keys are gone.
+    `lost` is set if the lease ends unexpectedly. Its keys are then deleted.
     """
 
     def __init__(self, calls: Leases, ttl_s: int) -> None:

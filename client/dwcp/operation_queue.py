@@ -20,22 +20,22 @@ from dwcp.wire.operations import (
 )
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
-"""More than an envelope holds besides its operations: key, signature, three counts, framing."""
+"""An upper bound for an envelope without operations: key, signature, three counts, framing."""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Limits(Struct, frozen=True):
-    """Bounds of one client; bytes are those of the encoded operations.
+    """The limits of one client. Sizes refer to the encoded operations.
 
-    An envelope is closed at `envelope_bytes_max`; one group of operations that is larger
-    (up to what a replica takes) goes alone. `window` is how far sequence numbers run ahead
-    of the acknowledged ones: replicas keep that many replies of a session, at most 64.
-    `open_ms_max` is how long one request to open a session is repeated: replicas take it while
-    its time is within ten minutes of theirs. `read_ms` is how long replicas may take to agree on
-    a read beside the log. While a request is out, the next one leaves `apart_ms` later at the
-    earliest (request_pacer.py); with 0 nothing waits for others.
+    An envelope is closed at `envelope_bytes_max`; one group of operations that is larger (up to
+    what a replica accepts) is sent alone. `window` is how far sequence numbers run ahead of the
+    acknowledged ones: replicas keep that many replies of a session, at most 64. `open_ms_max` is
+    how long one request to open a session is repeated: replicas accept it while its time is within
+    ten minutes of theirs. `read_ms` is how long replicas may take to agree on a read that bypasses
+    the log. While a request is in flight, the next one is sent `apart_ms` later at the earliest
+    (request_pacer.py); with 0 nothing waits for others.
     """
 
     in_flight_max: int = 4
@@ -72,7 +72,7 @@ class Group(Struct, frozen=True):
 
 
 class OperationQueue:
-    """A bounded queue of groups; what was withdrawn is skipped when its turn comes."""
+    """A bounded queue of groups. Withdrawn groups are skipped."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -106,7 +106,7 @@ class OperationQueue:
         self._bytes += group.size_bytes
 
     def withdraw(self, ticket: int) -> bool:
-        """Remove a group that still waits; False when it does not."""
+        """Remove a queued group. Returns False if it is not in the queue."""
         group = self._waiting.get(ticket)
         if group is None:
             return False
@@ -135,7 +135,7 @@ class OperationQueue:
         return tuple(taken)
 
     def drain(self) -> tuple[int, ...]:
-        """Remove all groups; their tickets, in order."""
+        """Remove all groups, and return their tickets in order."""
         tickets = tuple(self._waiting)
         self._groups.clear()
         self._waiting.clear()
@@ -149,7 +149,7 @@ class OperationQueue:
 
 
 def _encoded(operations: Sequence[Operation]) -> tuple[tuple[msgspec.Raw, ...], int]:
-    """The bytes of each, and their number. Raises Refused when no replica would take them."""
+    """Encode each operation, and total the sizes. Raises Refused if replicas would refuse them."""
     if not operations:
         raise Refused(INVALID_ARGUMENT, "cannot send an empty group: give one operation or more")
     if len(operations) > MAX_ENVELOPE_OPERATIONS:

@@ -1,4 +1,4 @@
-"""What becomes of the operations that were submitted under one ticket."""
+"""The possible outcomes of the operations that were submitted under one ticket."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dwcp.wire.operations import (
 class Answered(Struct, frozen=True):
     """Executed at `index`; `revision` is the store's after the ticket's last operation.
 
-    Without `ordered` it was a read beside the log: of the state at `revision`, after `index`.
+    If `ordered` is False, the read bypassed the log. It saw the state at `revision`, after `index`.
     """
 
     index: int
@@ -33,7 +33,7 @@ class Declined(Struct, frozen=True):
 
 
 class Unknown(Struct, frozen=True):
-    """Sent, and given up by the replicas: executed or not."""
+    """Sent, but abandoned by the replicas. It may or may not have been executed."""
 
     message: str
 

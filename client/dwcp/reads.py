@@ -18,8 +18,9 @@ confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others
 *A serializable read* takes f+1 replies: one honest replica held this state. It may be old. Usually
 only the f+1 members that were quickest lately are asked. If they differ or are slow, all are.
 
-Replies differ when writes pass: then, and when somebody is silent, the read goes through the log,
-where it is answered whatever f members do. A read changes nothing, so asking twice is harmless.
+Replies can differ during concurrent writes. In that case, or if a member is silent, the read goes
+through the log, where f members cannot block it. A read changes nothing, so repeating it is
+harmless.
 
 Sans-IO, as session.py, which owns one of these.
 """
@@ -59,7 +60,7 @@ from dwcp.wire.signing import Signer, digest
 SEED_BYTES: Final = 16
 NONCE_BYTES: Final = 16
 OVERHEAD_BYTES: Final = 64
-"""More than a query's body holds besides its operations."""
+"""An upper bound for a query's body without its operations."""
 VOTES_PER_MEMBER_MAX: Final = 2
 """A duplicated query is answered twice, perhaps at two revisions."""
 ASK_ALL_EVERY: Final = 16
@@ -75,7 +76,7 @@ Content = tuple[int, bytes]
 
 
 class ReadOutput(Struct):
-    """What the owner must do: send these, hand these over, put these groups into the log."""
+    """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
 
     send: list[tuple[int, Query]] = field(default_factory=list)
     answers: list[tuple[int, Answered]] = field(default_factory=list)
@@ -83,9 +84,11 @@ class ReadOutput(Struct):
 
 
 class _Asked(Struct):
-    """A query under way; `others` are members that can still be asked, from `widen_ms` on.
-    `waits_for` are those that were asked and have said nothing,
-    `gone` the tickets that nobody waits for any more. `fast` says that it takes a quorum."""
+    """A query in flight.
+
+    `others` are members that can still be asked, from `widen_ms` on. `waits_for` are those that
+    have not answered yet. `gone` are withdrawn tickets. With `fast`, it needs a quorum.
+    """
 
     query: Query
     fast: bool
@@ -101,10 +104,10 @@ class _Asked(Struct):
     accepted: tuple[QueryReply, ...] = ()
 
     def best(self) -> tuple[QueryReply, ...]:
-        """The equal replies of most members."""
+        """The largest set of equal replies."""
         by_content: dict[tuple[int, Content], list[QueryReply]] = {}
         for own in self.votes.values():
-            for vote in own:  # replies of two epochs never add up
+            for vote in own:  # replies from different epochs are never counted together
                 by_content.setdefault((vote.epoch, _content(vote)), []).append(vote)
         best: list[QueryReply] = []
         for replies in by_content.values():
@@ -135,24 +138,24 @@ class Reads:
         self._seed = seed
         self._queries = 0
         self._quickest: frozenset[int] = frozenset()
-        """Those whose equal replies came first when all were asked."""
+        """The members whose equal replies arrived first when all were asked."""
         self._waiting = {fast: OperationQueue(limits) for fast in (False, True)}
         self._pacers = {fast: RequestPacer(limits.apart_ms) for fast in (False, True)}
         self._asked: dict[bytes, _Asked] = {}
         self._settled: OrderedDict[bytes, _Asked] = OrderedDict()
         self._answered: list[_Asked] = []
-        """Since the last poll, which knows the time."""
+        """Answered since the last poll. The next poll supplies the time."""
         self._out = ReadOutput()
 
     # --- what the owner asks -------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
-        """Nothing waits and nothing was asked."""
+        """True if no read is queued or in flight."""
         return not self._asked and not any(self._waiting.values())
 
     def is_fast(self, operations: Sequence[Operation]) -> bool | None:
-        """Beside the log, whether these take a quorum or f+1; None when they go through it."""
+        """True if these need a quorum, False if f+1, None if they must go through the log."""
         if may_be_old(operations):
             return False
         if self._fast and all(isinstance(one, RangeRequest) for one in operations):
@@ -170,7 +173,7 @@ class Reads:
         return min(times, default=None)
 
     def progress(self, ticket: int) -> Progress | None:
-        """How far a ticket has come; None when it is not here."""
+        """A ticket's progress, or None if it is unknown here."""
         for fast, queue in self._waiting.items():
             if ticket in queue:
                 return Progress(sent=False, needed=self._enough(fast=fast))
@@ -192,21 +195,21 @@ class Reads:
         self._waiting[fast].add(ticket, operations)
 
     def withdraw(self, ticket: int) -> bool:
-        """Forget a ticket; True when it had not been asked yet."""
+        """Forget a ticket. Returns True if it had not been sent yet."""
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
                 asked.gone.add(ticket)
         return any(queue.withdraw(ticket) for queue in self._waiting.values())
 
     def disconnected(self, member: int) -> None:
-        """Nothing comes from this member any more."""
+        """Stop waiting for replies from this member."""
         for asked in list(self._asked.values()):
             asked.waits_for.discard(member)
             asked.others.discard(member)
             self._judge(asked)
 
     def tick(self, now_ms: int) -> None:
-        """Ask others about what has waited for long, and give up what has waited too long."""
+        """Send slow queries to more members, and give up those that have timed out."""
         for asked in list(self._asked.values()):
             if asked.others and now_ms >= asked.widen_ms:
                 self._widen(asked)
@@ -214,7 +217,7 @@ class Reads:
                 self._fall_back(asked, "late")
 
     def received(self, member: int, message: ReplicaMessage) -> Finding | None:
-        """Take what arrived over the connection to `member`; None when nobody asked for it here."""
+        """Handle a message from `member`. Returns None if it matches no query."""
         request = message.request
         asked = self._asked.get(request) or self._settled.get(request)
         if asked is None:
@@ -240,7 +243,7 @@ class Reads:
         return finding
 
     def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput:
-        """Fold what waits into queries where there is room, and hand over all output."""
+        """Batch waiting reads into queries if there is room, and return all output."""
         members = sorted(connected)
         for asked in self._answered:
             self._pacers[asked.fast].answered(
@@ -269,14 +272,14 @@ class Reads:
         return len(self._asked) < self._limits.in_flight_max
 
     def _due_ms(self, *, fast: bool) -> int:
-        """When the next query of a kind leaves."""
+        """When to send the next query of this kind."""
         out = sum(asked.fast is fast for asked in self._asked.values())
         return self._pacers[fast].due_ms(len(self._waiting[fast]), out)
 
     def _enough(self, *, fast: bool, epoch: int | None = None) -> int:
         """How many equal replies answer a query, all made in this epoch (default: the newest).
 
-        The members may change while a query is under way: what counts are those of its replies.
+        The members may change while a query is in flight. The epoch of the replies decides.
         """
         epoch = self._checker.epoch if epoch is None else epoch
         if fast and not self._trusting:
@@ -320,7 +323,7 @@ class Reads:
 
     @staticmethod
     def _is_known(asked: _Asked, member: int, reply: QueryReply) -> bool:
-        """It can change nothing, so its signature is not worth a check."""
+        """True if the reply cannot change anything, so its signature need not be checked."""
         content = _content(reply)
         own = asked.votes.get(member, ())
         return (
@@ -357,7 +360,7 @@ class Reads:
             return ()
         asked.accepted = best
         del self._asked[asked.query.digest()]
-        # f+1 members, so an honest one, had executed at least this far
+        # f+1 members, including an honest one, had executed at least this far
         liars = self._checker.liars_in(best[0].epoch)
         index = sorted((reply.index for reply in best), reverse=True)[liars]
         start = 0
@@ -383,7 +386,7 @@ class Reads:
         )
 
     def _keep(self, asked: _Asked) -> None:
-        """Remember a settled query for a while, so that late lies are still named."""
+        """Remember a settled query for a while, so that late lies are detected."""
         if len(asked.accepted[0].results) <= SETTLED_BYTES_MAX:
             self._settled[asked.query.digest()] = asked
             if len(self._settled) > SETTLED_MAX:
@@ -400,7 +403,7 @@ class Reads:
 
 
 def contradict(one: QueryReply, other: QueryReply) -> bool:
-    """True when no honest replica can have signed one of the two: one state, two contents.
+    """True if one of two replies must be a lie: same state, different contents.
 
     A Failure may depend on more than the keys (how far the history is kept), and proves nothing.
     """

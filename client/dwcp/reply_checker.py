@@ -1,19 +1,19 @@
 """Checks replies, and accepts an answer once f+1 replicas have signed the same one.
 
 At most f of the n = 3f+1 replicas lie, so among f+1 that agree at least one is honest, and an
-honest replica answers only what was executed at `final`. Nothing less counts: not the
-primary's word, not a majority of those heard so far, not a reply whose signature fails.
-In a cluster with fast reads (reads.py) it takes quorum(n): see there.
+honest replica answers only what was executed at `final`. Nothing less counts: not the primary's
+word, not a majority of those heard so far, not a reply whose signature fails. In a cluster with
+fast reads (reads.py) quorum(n) replies are needed.
 
     reply   signed; one vote per member for (index, revision, results). `epoch` and `view`
             take no part in matching; the epoch is checked, the view is a hint.
     lie     a signed reply that contradicts the accepted answer, whenever it arrives, or
             another signed reply of the same member. See `contradict`.
-    busy    signed; says nothing about the request's fate.
+    busy    signed; says nothing about the request's outcome.
     rejected
             signed, one replica's word. The request is given up when f+1 give the same
             reason, so that an honest one is among them, or when n-f reject for any reasons.
-            Without signatures, whoever sits between client and replicas could end requests.
+            Without signatures, an attacker between client and replicas could end requests.
 
 Under Crash trust nobody lies: one reply counts, if it comes with the certificate by which a
 majority holds its entry (`Committed`).
@@ -71,13 +71,13 @@ RefusedReason = Literal[
 
 VOTES_PER_MEMBER_MAX: Final = 4
 ANSWER_DROPPED: Final = 15
-"""Code of the EnvelopeFailure that answers an executed envelope again, its results gone."""
+"""The EnvelopeFailure code for a repeated envelope whose results were already deleted."""
 MIXED: Final = "mixed"
-"""The reason of a rejection on whose reason no f+1 members agree."""
+"""The reason given for a rejection if no f+1 members agree on one."""
 
 
 class Answer(Struct, frozen=True):
-    """What f+1 members signed alike; `results` is the MessagePack of a tuple of Result."""
+    """An answer that f+1 members signed. `results` is the MessagePack of a tuple of Result."""
 
     index: int
     revision: int
@@ -103,7 +103,7 @@ class Lie(Struct, frozen=True):
     accepted: tuple[Reply | QueryReply, ...]
 
     def describe(self) -> str:
-        """One sentence for people."""
+        """Describe the lie in one sentence."""
         request = self.said[0].request.hex()[:12]
         if not self.accepted:
             return f"signed two different answers to request {request}"
@@ -116,7 +116,7 @@ class Lie(Struct, frozen=True):
 
 
 class Finding(Struct, frozen=True):
-    """What one message brought besides a vote: why it was dropped, or lies that it proved."""
+    """A message's effect besides a vote: why it was dropped, or the lies that it proved."""
 
     refused: RefusedReason | None = None
     lies: tuple[Lie, ...] = ()
@@ -128,9 +128,9 @@ NOTHING: Final = Finding()
 class ReplyChecker:
     """Knows the epoch records that were verified, and checks what their members sign.
 
-    `peers` are all members that a record ever named, in the order in which they were learned of:
-    the numbers by which a client knows them. `f`, `quorum` and `needed` are those of the newest
-    record; `needed` equal replies, all of one record, answer what went through the log.
+    `peers` are all members of all records, in the order in which the client learned of them. A
+    member's position in it is its number. `f`, `quorum` and `needed` come from the newest record. A
+    request through the log needs `needed` equal replies from the same epoch.
     """
 
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
@@ -142,7 +142,7 @@ class ReplyChecker:
         self.enter(genesis)
 
     def enter(self, record: EpochRecord) -> None:
-        """Count by this record from now on."""
+        """Use this record from now on."""
         members = len(record.members)
         self.f = liars(members, record.trust)
         self.quorum = quorum(members, record.trust)
@@ -161,7 +161,7 @@ class ReplyChecker:
 
     @property
     def n(self) -> int:
-        """How many members were ever known: every number of one is below."""
+        """The number of members ever known. All member numbers are below it."""
         return len(self.peers)
 
     @property
@@ -180,7 +180,7 @@ class ReplyChecker:
         return self.unknown_epoch > self.epoch
 
     def learn(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Follow epochs; why a record does not hold, or None."""
+        """Add later epoch records. Returns why one is invalid, or None."""
         before = self.records.current.epoch
         fault = self.records.extend(certified)
         for record in self.records.records[before + 1 :]:
@@ -188,7 +188,7 @@ class ReplyChecker:
         return fault
 
     def needed_in(self, epoch: int) -> int:
-        """How many equal replies, all made in this epoch, are an answer."""
+        """The number of equal replies from this epoch that an answer needs."""
         record = self.records.record(epoch)
         if record is None or epoch == self.records.current.epoch:
             return self.needed
@@ -214,7 +214,7 @@ class ReplyChecker:
     ) -> RefusedReason | None:
         """Why this message is not a valid answer from the member; None if it is.
 
-        `envelope_sig` is the signature on what was asked; a refusal is bound to it.
+        `envelope_sig` is the request's signature. A refusal is bound to it.
         """
         record = self.records.record(said.epoch)
         if record is None:
@@ -262,7 +262,7 @@ def content_of(reply: Reply) -> Content:
 
 
 def _counted(reply: Reply) -> tuple[int, Content]:
-    """What must be equal for two replies to add up: also the epoch, whose members they are."""
+    """What must match for two replies to count together. This includes the epoch."""
     return (reply.epoch, content_of(reply))
 
 
@@ -275,12 +275,12 @@ def results_of(results: bytes) -> tuple[Result, ...] | None:
 
 
 def contradict(one: Reply, other: Reply) -> bool:
-    """True when no honest replica can have signed one of the two answers to one request.
+    """True if one of two answers to the same request must be a lie.
 
     An envelope is executed once. An EnvelopeFailure may say that the envelope was refused as a
     whole, which can happen at an index besides the one where it was executed; or that its results
-    are dropped, which names the first index. The words of a failure may differ between versions of
-    the replica: its code counts.
+    are dropped, which names the first index. The message of a failure may differ between versions
+    of the replica, so only its code is compared.
     """
     if content_of(one) == content_of(other) or _without_words(one) == _without_words(other):
         return False
@@ -291,7 +291,7 @@ def contradict(one: Reply, other: Reply) -> bool:
 
 
 def _without_words(reply: Reply) -> tuple[int, int, object]:
-    """The content of a reply, with the codes of failures in place of their words."""
+    """The content of a reply, with failures reduced to their codes."""
     results = results_of(reply.results)
     if results is None:
         return content_of(reply)
@@ -328,7 +328,7 @@ class Collector:
         self._rejected: dict[int, Rejected] = {}
 
     def add(self, member: int, message: ReplicaMessage) -> Finding:
-        """Take what arrived over the connection of `member`; anything unfit changes nothing."""
+        """Handle a message from `member`. Invalid messages change nothing."""
         if not 0 <= member < self._checker.n:
             return Finding(refused="not-a-member")
         if message.request != self.request:
@@ -348,7 +348,7 @@ class Collector:
 
     @property
     def matching(self) -> int:
-        """How many members agree on the answer that most give."""
+        """The number of members that gave the most common answer."""
         if self.answer is not None:
             return len(self.answer.replies)
         votes = (_counted(vote) for votes in self._votes.values() for vote in votes)
@@ -386,7 +386,7 @@ class Collector:
         return frozenset(self._rejected)
 
     def forget_busy(self) -> None:
-        """The request is sent again: earlier words about being busy are out of date."""
+        """Forget earlier Busy answers, because the request is being resent."""
         self._busy.clear()
 
     def _add_answer(self, member: int, message: Reply | Committed) -> Finding:
@@ -396,7 +396,7 @@ class Collector:
         if isinstance(message, Reply):
             return self._add_reply(member, message)
         if self.answer is None and not self._checker.is_proven(message):
-            # refuse notes an epoch that is not known here: its record is fetched, then it counts
+            # `refuse` notes an unknown epoch. Its replies count once the record is fetched.
             return Finding(refused=self._refuse(member, message) or "unproven")
         return self._add_reply(member, message.reply)
 
@@ -405,7 +405,7 @@ class Collector:
             return Finding(refused="liar")
         content = content_of(reply)
         if self.answer is not None and content == content_of(self.answer.replies[0]):
-            # It can change nothing any more, so its signature is not worth a check.
+            # The reply can no longer change anything, so skip the signature check.
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
@@ -427,7 +427,7 @@ class Collector:
         return self._checker.refuse(member, message, self._envelope_sig)
 
     def _decide(self, reply: Reply) -> Finding:
-        """Count what agrees with a reply: within its epoch's record, never across two."""
+        """Count the replies that match this one. Only those of the same epoch count."""
         said = _counted(reply)
         agreeing = tuple(
             vote for own in self._votes.values() for vote in own if _counted(vote) == said
@@ -458,7 +458,7 @@ class Collector:
 
 
 class SettledRequests:
-    """The collectors of settled requests, kept for a while so that late lies are still named.
+    """The collectors of settled requests, kept for a while so that late lies are detected.
 
     Bounded by requests and by the bytes of the replies that were held when one was added.
     """
@@ -470,7 +470,7 @@ class SettledRequests:
         self._bytes = 0
 
     def get(self, request: bytes) -> Collector | None:
-        """The collector of a request that was settled lately."""
+        """The collector of a request that was settled recently."""
         kept = self._kept.get(request)
         return kept[0] if kept is not None else None
 

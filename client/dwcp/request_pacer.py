@@ -1,15 +1,15 @@
 """Decides when to send waiting operations, so that many of them share one request.
 
 A request costs the replicas almost the same with one operation as with a thousand, so a client does
-best when all its callers share one. Callers in a loop come back together: whoever got an answer
-usually asks again within a moment. After an answer to N callers the next request therefore waits
-for N operations, as long as they keep coming. A single caller never waits, because its next
+best when all its callers share one. Callers in a loop come back together: a caller that got an
+answer usually asks again within a moment. After an answer to N callers the next request therefore
+waits for N operations, as long as they keep coming. A single caller never waits, because its next
 operation is the one that is awaited.
 
-While a request is out, operations gather for the next one, which leaves when the answer arrives.
-Two things let it leave earlier. If the members are far away, several requests are under way at a
-time, a quarter of the round trip apart. And a request that takes three times as long as usual holds
-up nobody else.
+While a request is in flight, operations queue up for the next one, which is sent when the answer
+arrives. It is sent earlier in two cases. If the members are far away, several requests are in
+flight at a time, a quarter of the round trip apart. And a request that takes three times as long as
+usual no longer blocks the next one.
 
 Sans-IO, as session.py. `docs/reference/performance.md` shows what this gains.
 """
@@ -20,22 +20,22 @@ import math
 from typing import Final
 
 NEWEST_SHARE: Final = 8
-"""The newest round trip counts an eighth, as in TCP (RFC 6298)."""
+"""The newest sample has a weight of 1/8, as in TCP's round-trip estimate (RFC 6298)."""
 PAUSE_SHARE: Final = 8
 PAUSE_MS_MAX: Final = 10
-"""When nobody has come back for an eighth of the round trip, and at most this long, the others are
-not waited for."""
+"""Stop waiting for callers if none has returned for an eighth of the round trip, or for this long,
+whichever is shorter."""
 APART_SHARE: Final = 4
 FAR_MS: Final = 50
-"""A leader whose quickest answer took longer is far away. Load makes answers late, too, but hardly
-the quickest one."""
+"""A leader counts as far away if its fastest answer took longer than this. Load also delays
+answers, but rarely the fastest one."""
 LATE: Final = 3
 
 
 class RequestPacer:
     """Paces the requests of one kind. Times are milliseconds of the caller's clock.
 
-    A request that is out holds back the next one for `apart_ms` at least. With 0 nothing waits.
+    A request in flight delays the next one by at least `apart_ms`. 0 turns pacing off.
     """
 
     def __init__(self, apart_ms: int) -> None:
@@ -51,12 +51,12 @@ class RequestPacer:
         self._quickest_ms = math.inf
 
     def sent(self, now_ms: int) -> None:
-        """A request left."""
+        """A request was sent."""
         self._sent_ms = now_ms
         self._expected = 0
 
     def answered(self, callers: int, waiting: int, took_ms: int, now_ms: int) -> None:
-        """A request of this many callers was answered: they may ask again, beside those waiting."""
+        """A request of this many callers was answered. Expect them, plus those already waiting."""
         self._usual_ms += (took_ms - self._usual_ms) / NEWEST_SHARE
         self._quickest_ms = min(self._quickest_ms, took_ms)
         self._expected = max(self._expected, waiting) + callers
@@ -69,7 +69,7 @@ class RequestPacer:
         self._seen = waiting
 
     def due_ms(self, waiting: int, out: int) -> int:
-        """When `waiting` operations should leave while `out` requests are under way."""
+        """When to send `waiting` operations while `out` requests are in flight."""
         if not self._apart_ms:
             return 0
         due_ms = 0 if waiting >= self._expected else self._until_ms

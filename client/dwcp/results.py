@@ -17,7 +17,7 @@ class Header(Struct, frozen=True):
 
 
 class PutResult(Struct, frozen=True):
-    """A key was written at `header.revision`; prev_kv only when asked for, and existing."""
+    """A key was written at `header.revision`. `prev_kv` is set if requested and it existed."""
 
     header: Header
     prev_kv: KeyValue | None
@@ -29,7 +29,7 @@ class PutResult(Struct, frozen=True):
 
 
 class RangeResult(Struct, frozen=True):
-    """Keys in order; `count` ignores the limit, `more` says that it cut something off."""
+    """Keys in order. `count` ignores the limit, and `more` means that keys were left out."""
 
     header: Header
     kvs: tuple[KeyValue, ...]
@@ -43,7 +43,7 @@ class RangeResult(Struct, frozen=True):
 
 
 class DeleteResult(Struct, frozen=True):
-    """`deleted` keys are gone; prev_kvs only when asked for."""
+    """`deleted` keys were deleted. `prev_kvs` is set only if requested."""
 
     header: Header
     deleted: int
@@ -56,7 +56,7 @@ class DeleteResult(Struct, frozen=True):
 
 
 class ExecuteResult(Struct, frozen=True):
-    """The results of operations that were sent together, in order; a Failure stays a result."""
+    """The results of operations sent together, in order. A Failure is returned, not raised."""
 
     header: Header
     results: tuple[Result, ...]
@@ -81,7 +81,7 @@ class TxnResult(Struct, frozen=True):
 
 
 class LeaseResult(Struct, frozen=True):
-    """A lease and the seconds it has from now on; 0 when there is no such lease."""
+    """A lease and its time to live in seconds, which is 0 if the lease does not exist."""
 
     header: Header
     id: int
@@ -89,7 +89,7 @@ class LeaseResult(Struct, frozen=True):
 
 
 class LeaseStanding(Struct, frozen=True):
-    """Seconds left (-1: no such lease) of those granted, and the keys if asked for."""
+    """A lease's remaining (-1: no such lease) and granted seconds, and its keys if requested."""
 
     header: Header
     id: int

@@ -44,7 +44,7 @@ async def _next_of(watch: Watch) -> News:
 class SyncClient:
     """A `Client` whose event loop runs in a thread of its own; any thread may call it.
 
-    Methods raise what Client's raise.
+    Methods raise the same errors as those of Client.
     """
 
     def __init__(self, client: Client) -> None:
@@ -161,7 +161,7 @@ class SyncClient:
         )
 
     def command(self, payload: bytes, *, timeout_ms: int | None = None) -> bytes:
-        """Execute a command of the embedded state machine; its answer."""
+        """Execute a command of the embedded state machine, and return its answer."""
         return self._run(self._client.command(payload, timeout_ms=timeout_ms))
 
     def execute(
@@ -178,7 +178,7 @@ class SyncClient:
         *,
         timeout_ms: int | None = None,
     ) -> TxnResult:
-        """Execute one of two branches, all of it or nothing, as Client.txn."""
+        """Execute one of two branches atomically, like Client.txn."""
         return self._run(self._client.txn(compare, success, failure, timeout_ms=timeout_ms))
 
     def compact(self, revision: int, *, timeout_ms: int | None = None) -> Header:
@@ -226,7 +226,7 @@ class SyncClient:
         return self._run(self._client.leases(timeout_ms=timeout_ms))
 
     def access(self, client: bytes, *, timeout_ms: int | None = None) -> Access | None:
-        """What a client may do; None: everything."""
+        """A client's rights. None means all rights."""
         return self._run(self._client.access(client, timeout_ms=timeout_ms))
 
     def set_access(

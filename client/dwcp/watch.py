@@ -25,14 +25,14 @@ from dwcp.wire.watch import Filter, Page, Pull
 __all__ = ["News", "Watch", "Watches"]
 
 EVENTS_WAITING_MAX: Final = 1000
-"""A watch gets no more while this many events wait for its consumer."""
+"""A watch pauses while this many events wait for its consumer."""
 
 
 class Watch:
-    """One watch. Every event comes once, in order, however replicas come and go.
+    """One watch. It delivers every event once and in order, even if replicas fail.
 
-    `revision` is that of the last news taken: a watch that begins at `revision + 1` goes on
-    where this one ended.
+    `revision` is the revision of the last consumed news. To resume, start a watch at `revision +
+    1`.
     """
 
     def __init__(
@@ -58,11 +58,11 @@ class Watch:
 
     @property
     def revision(self) -> int:
-        """Up to which revision the consumer has everything."""
+        """The revision up to which the consumer has received all events."""
         return self._taken if self._news else max(self._taken, self._watches.position(self))
 
     async def __aenter__(self) -> Self:
-        """Begin. Without a start revision: from the next revision on."""
+        """Start the watch, by default at the next revision."""
         if self.position < 0 or self._watches.streams.remembers(self):
             self.begin(*await self._watches.history())
         else:
@@ -74,7 +74,7 @@ class Watch:
         if self.position < 0:
             self.position = self._taken = revision
         self._entered = True
-        if self.position + 1 < compacted:  # as etcd has it, even if the events are at hand
+        if self.position + 1 < compacted:  # like etcd, even if the events are still buffered
             self.fail(errors.Compacted(compacted))
         else:
             self._watches.add(self)
@@ -108,7 +108,7 @@ class Watch:
         return news
 
     def hurry(self) -> None:
-        """Have the replicas say at once how far they are, even if nothing has happened."""
+        """Request an immediate progress notification, even if there are no events."""
         self._watches.hurry(self)
 
     @property
@@ -128,7 +128,7 @@ class Watch:
         self._filled.set()
 
     def fail(self, failure: errors.DWCPError) -> None:
-        """End the watch, after what is queued."""
+        """End the watch after the queued events."""
         self._failure = self._failure or failure
         self._filled.set()
 
@@ -166,17 +166,17 @@ class Watches:
             self.streams.remove(watch)
 
     def position(self, watch: Watch) -> int:
-        """Up to which revision a watch was handed everything."""
+        """The revision up to which a watch has received all events."""
         return self.streams.position(watch)
 
     def resume(self, watch: Watch) -> None:
-        """Its consumer takes more again."""
+        """Resume a watch whose consumer has room again."""
         if watch in self._watches:
             self.streams.resume(watch)
             self._obey()
 
     def hurry(self, watch: Watch) -> None:
-        """Ask how far the history has come."""
+        """Request a progress notification."""
         self.streams.hurry(watch, time.monotonic())
         self._obey()
 
@@ -212,7 +212,7 @@ class Watches:
         self._obey()
 
     def _obey(self) -> None:
-        """Do what the core asks for; handing on its news may make it ask for more."""
+        """Process the core's output. Delivering news may produce more output."""
         while out := self.core.poll():
             for member, pull in out.send:
                 self._send(member, pull)

@@ -1,10 +1,10 @@
 """The core of a watch: an event is delivered, in order, once f+1 replicas report the same.
 
-Every replica is pulled by itself (wire/watch.py); what it claims is a prefix of one history,
-so that claims of different length can still be compared, revision by revision:
+The client pulls from each replica separately (wire/watch.py). Each replica's claims are a prefix of
+the same history, so claims of different length can be compared revision by revision:
 
-    quiet   f+1 members claim that nothing happened up to a revision: so it is
-    told    f+1 members claim that the next thing happened in this revision, and was exactly this
+    quiet   f+1 members claim that nothing happened up to a revision
+    told    f+1 members report exactly the same events for the next revision that has any
 
 At least one of them is honest and has executed what it reports. Up to f silent members cause no
 delay. A member whose signed report contradicts f+1 others has lied, and is not asked again. A
@@ -12,8 +12,8 @@ member that reconnects is pulled from the watch's current position.
 
 Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
 an event before it executes the compaction, another one after it. A revision that lacks any is
-therefore taken without all of them. So there are two honest versions of a revision; of the 2f+1
-honest members f+1 tell the same one, and the other version is no lie.
+therefore delivered without any. So there are two honest versions of a revision; of the 2f+1 honest
+members f+1 report the same one, and the other version is not a lie.
 
 The members and f come from the newest verified epoch record. When that changes, reports of the
 remaining members still count, because epochs share one history. Reports of removed members are
@@ -57,7 +57,7 @@ Told = tuple[int, bytes]
 
 
 class Delivery(Struct, frozen=True):
-    """The next events of a watch, all of one revision; none: nothing up to `revision`."""
+    """A watch's next events, all of one revision. If empty, there were none up to `revision`."""
 
     watch: int
     revision: int
@@ -72,7 +72,7 @@ class Cancelled(Struct, frozen=True):
 
 
 class Denied(Struct, frozen=True):
-    """f+1 members will not show this client what it asks for."""
+    """f+1 members deny this client access to the watched keys."""
 
     watch: int
     message: str
@@ -92,8 +92,8 @@ class WatchOutput(Struct):
 class _Claims(Struct):
     """One member's claims in one watch that are not delivered yet.
 
-    `after` is the place up to which it told; `told` are whole revisions with events, `part` the
-    events of a revision that is not whole yet.
+    `after` is the position up to which it has reported. `told` are complete revisions with events,
+    and `part` holds the events of an incomplete revision.
     """
 
     after: Place
@@ -130,7 +130,7 @@ class _Watch(Struct):
     claims: dict[int, _Claims]
     paused: bool = False
     heard: set[int] | None = None
-    """The members that answered since the history's place was asked for; None: it was not."""
+    """The members that answered since the progress request, or None if there was none."""
 
 
 class WatchCore:
@@ -138,7 +138,7 @@ class WatchCore:
 
     def __init__(self, checker: ReplyChecker) -> None:
         self.lies: dict[int, str] = {}
-        """What members that lied did, by number."""
+        """A description of each detected lie, by member number."""
         self.refused: Counter[str] = Counter()
         self._checker = checker
         self._connected: set[int] = set()
@@ -158,7 +158,7 @@ class WatchCore:
         *,
         prev_kv: bool = False,
     ) -> int:
-        """Watch from a revision on (1 or more); the watch's number."""
+        """Start a watch at a revision (1 or more), and return the watch's number."""
         assert start_revision >= 1, "revisions start at 1"
         delivered = start_revision - 1
         claims = {member: _Claims((delivered, LAST)) for member in self._checker.current}
@@ -176,7 +176,7 @@ class WatchCore:
                 self._forget(member, claims)
 
     def pause(self, number: int, *, paused: bool) -> None:
-        """The consumer has enough for now, or takes more."""
+        """Pause or resume a watch."""
         watch = self._watches.get(number)
         if watch is not None and watch.paused != paused:
             watch.paused = paused
@@ -193,7 +193,7 @@ class WatchCore:
             self._pull(watch, member, prompt=True)
 
     def entered(self) -> None:
-        """The checker has verified another epoch record: go on with the members that it names."""
+        """Continue with the members of a newly verified epoch record."""
         members = frozenset(self._checker.current)
         self._connected &= members
         for watch in list(self._watches.values()):
@@ -232,11 +232,11 @@ class WatchCore:
             self._pull_all(watch)
 
     def is_mine(self, member: int, request: bytes) -> bool:
-        """True when the request names a pull that this member was asked."""
+        """True if the request is a pull that was sent to this member."""
         return (member, request) in self._asked
 
     def received(self, member: int, message: Page | Busy | Rejected) -> None:
-        """Take what arrived over the connection to `member`; anything unfit changes nothing."""
+        """Handle a message from `member`. Invalid messages change nothing."""
         watch = self._asked.get((member, message.request))
         if watch is None:
             self.refused["unknown-request"] += 1
@@ -255,7 +255,7 @@ class WatchCore:
             self._go_on(watch)
 
     def poll(self) -> WatchOutput:
-        """Hand over all output."""
+        """Return and clear all output."""
         out, self._out = self._out, WatchOutput()
         return out
 
@@ -266,7 +266,7 @@ class WatchCore:
     # --- asking ------------------------------------------------------------------------------
 
     def _go_on(self, watch: _Watch) -> None:
-        """Deliver what can be, and ask for more."""
+        """Deliver the confirmed events, and pull more."""
         self._decide(watch)
         if watch.number in self._watches:
             self._pull_all(watch)
@@ -278,7 +278,7 @@ class WatchCore:
     def _pull(self, watch: _Watch, member: int, *, prompt: bool = False) -> None:
         claims = watch.claims[member]
         if claims.asked is None and claims.whole < watch.delivered and not claims.part:
-            claims.after = (watch.delivered, LAST)  # nobody needs what it would tell below that
+            claims.after = (watch.delivered, LAST)  # earlier events are no longer needed
             claims.compact_revision = 0
             claims.denied = ""
         if (
@@ -309,12 +309,13 @@ class WatchCore:
             del self._asked[member, claims.asked]
             claims.asked = None
 
-    # --- believing ---------------------------------------------------------------------------
+    # --- verifying ---------------------------------------------------------------------------
 
     def _deny(self, watch: _Watch, member: int, message: Rejected) -> None:
         """A watch is over when all but f members refuse it.
 
-        Fewer may only lag: f+1 others have executed the grant of which this client knows.
+        Fewer refusals may come from lagging members: f+1 others have executed the grant that this
+        client knows of.
         """
         claims = watch.claims[member]
         self._forget(member, claims)
@@ -360,7 +361,7 @@ class WatchCore:
             claims.after = (claims.whole, LAST)
 
     def _close_part(self, watch: _Watch, claims: _Claims) -> None:
-        """The revision in `part` is whole."""
+        """The revision in `part` is complete."""
         revision = claims.part[0].kv.mod_revision
         if revision > watch.delivered:
             events = tuple(claims.part)
@@ -372,7 +373,7 @@ class WatchCore:
         claims.part_bytes = 0
 
     def _decide(self, watch: _Watch) -> None:
-        """Deliver what f+1 members agree on, as far as that goes."""
+        """Deliver all events on which f+1 members agree."""
         began = watch.delivered
         while True:
             claims = [c for m, c in watch.claims.items() if m not in self.lies]
@@ -413,7 +414,7 @@ class WatchCore:
                 self._convict(member, what)
 
     def _check_compacted(self, watch: _Watch) -> None:
-        """A watch is over when f+1 members say that what it asks for is compacted."""
+        """Cancel a watch if f+1 members report that its position is compacted."""
         honest = (c for m, c in watch.claims.items() if m not in self.lies)
         said = sorted((c.compact_revision for c in honest), reverse=True)
         compact_revision = said[self._needed - 1]
@@ -448,7 +449,7 @@ def _fault(
 
 
 def _lacks_previous(event: WatchEvent) -> bool:
-    """True when there was something before the event, and it is compacted."""
+    """True if the key had a previous value that is now compacted."""
     return event.prev_kv is None and (event.type == "DELETE" or event.kv.version > 1)
 
 
@@ -457,7 +458,7 @@ def _without_previous(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
 
 
 def _agree(one: Told | None, other: Told | None) -> bool:
-    """True when two honest members can have told this of the same revision."""
+    """True if two honest members could have sent these versions of one revision."""
     if one == other:
         return True
     if one is None or other is None or one[0] != other[0]:
@@ -468,6 +469,6 @@ def _agree(one: Told | None, other: Told | None) -> bool:
 
 
 def size_bytes_of(event: WatchEvent) -> int:
-    """About what an event takes in memory."""
+    """The approximate size of an event in memory."""
     before = 0 if event.prev_kv is None else len(event.prev_kv.key) + len(event.prev_kv.value)
     return 64 + len(event.kv.key) + len(event.kv.value) + before

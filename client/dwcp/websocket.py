@@ -1,8 +1,8 @@
 """A client's WebSocket: the protocol core of `websockets` on a transport of asyncio.
 
-Frames that are sent in one turn of the event loop leave in one write. Frames that arrive are handed
-to a callback, without a task switch for each. aiohttp would do as well, but takes longer to import
-than a command such as `dwcp get` may run.
+Frames that are sent in one iteration of the event loop go out in one write. Frames that arrive are
+handed to a callback, without a task switch for each. aiohttp would work too, but takes longer to
+import than a command such as `dwcp get` may run.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
 class Disconnected(Exception):  # noqa: N818 - an event, not a fault
-    """The replica closed the connection; `reason` is what it said."""
+    """The replica closed the connection, and gave this `reason`."""
 
     def __init__(self, what: str, reason: str = "") -> None:
         super().__init__(what)
@@ -39,7 +39,7 @@ class Disconnected(Exception):  # noqa: N818 - an event, not a fault
 
 
 class ProtocolFault(Exception):  # noqa: N818 - whose fault it is matters: the replica's
-    """The replica did not speak the protocol; `reason` is a reason code."""
+    """The replica violated the protocol; `reason` is a reason code."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the replica did not speak the protocol ({reason})")
@@ -57,7 +57,7 @@ class WebSocket(asyncio.Protocol):
         self.uri = parse_uri(url.replace("http", "ws", 1))
         self._core = ClientProtocol(self.uri, max_size=frame_bytes_max)
         self._transport: asyncio.Transport | None = None
-        """None again when it is closed: uvloop raises a RuntimeError for every later call."""
+        """Reset to None on close, because uvloop raises RuntimeError for any later call."""
         self._frames: deque[bytes] = deque()
         self._on_frame: Callable[[bytes], None] = self._frames.append
         self._changed = asyncio.Event()
@@ -116,7 +116,7 @@ class WebSocket(asyncio.Protocol):
     async def listen(self, on_frame: Callable[[bytes], None]) -> None:
         """Hand every frame to `on_frame` as it arrives, until the connection ends.
 
-        Raises what ended it: Disconnected, ProtocolFault, OSError, or what `on_frame` has raised.
+        Raises Disconnected, ProtocolFault, OSError, or any error of `on_frame`.
         """
         while self._frames:
             on_frame(self._frames.popleft())
@@ -132,7 +132,7 @@ class WebSocket(asyncio.Protocol):
             raise self._ended
 
     def send(self, frame: bytes) -> bool:
-        """Send it with all others of this turn of the loop; False when too much is unsent."""
+        """Queue a frame for this loop iteration's write. False if the send buffer is full."""
         if self._transport is None or self._core.state is not State.OPEN:
             return True  # the listener is about to be notified
         if self._transport.get_write_buffer_size() > SEND_BUFFER_BYTES_MAX:
@@ -144,14 +144,14 @@ class WebSocket(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
-        """Hand what was sent to the transport now."""
+        """Write the queued frames now."""
         self._flushes = False
         data = b"".join(self._core.data_to_send())
         if data and self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
     async def close(self) -> None:
-        """Send what is left and a goodbye, and wait up to 1 s until the replica has closed too."""
+        """Flush, send a close frame, and wait up to 1 s for the replica to close its side."""
         self._ended = self._ended or Disconnected("it was closed here")
         if self._heartbeat is not None:
             self._heartbeat.cancel()
@@ -183,7 +183,7 @@ class WebSocket(asyncio.Protocol):
     # --- what asyncio calls ----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The transport is ready, after the handshake of TLS."""
+        """The transport is ready, after the TLS handshake."""
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -204,7 +204,7 @@ class WebSocket(asyncio.Protocol):
             for event in core.events_received():
                 if isinstance(event, Frame):
                     self._take(event)
-        except Exception as error:  # noqa: BLE001 - whoever listens gets it, and decides
+        except Exception as error:  # noqa: BLE001 - passed on to the listener
             self._end(error)
         if core.parser_exc is not None:
             self._end(ProtocolFault("bad-frame"))
@@ -230,7 +230,7 @@ class WebSocket(asyncio.Protocol):
 
 
 def _refused(error: Exception) -> Exception:
-    """What a failed handshake means."""
+    """The error for a failed handshake."""
     if isinstance(error, InvalidHandshake):
         return Disconnected(f"it does not open a WebSocket: {error}")
     return error

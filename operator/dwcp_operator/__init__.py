@@ -1,5 +1,5 @@
 """The operator of DWCP: the custom resource, the pure planner, and the actions.
 
-`resources` and `manifest` say what a DWCPCluster is, `plan` what to do next, `conditions` and
-`status` what to tell the user; none of them does I/O. `local` acts on local processes.
+`resource` defines a DWCPCluster, `plan` decides the next steps, and `status` computes the status.
+`cluster` runs the reconcile loop, on Kubernetes (`kube`) or on local processes (`local`).
 """

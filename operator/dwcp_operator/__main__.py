@@ -77,7 +77,7 @@ def main() -> None:
         error.show()
         code = EXIT_REFUSED
     sys.stderr.flush()
-    # Threads that still watch are not waited for: another operator may have the lease already.
+    # Don't wait for the watch threads: another operator may already hold the lease.
     os._exit(int(code))
 
 

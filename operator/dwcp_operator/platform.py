@@ -1,8 +1,8 @@
 """What the reconcile loop needs from the place where a cluster runs.
 
-`kube` offers this with Pods, volumes and Secrets, `local` with processes and files. `read` looks at
-everything at once; the questions after it are answered from what it found. Actions may raise
-ActionError: the loop reports it and tries again in the next round.
+`kube` offers this with Pods, volumes and Secrets, `local` with processes and files. `read` takes a
+snapshot of everything, and later queries are answered from it. Actions may raise ActionError: the
+loop reports it and tries again in the next round.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Platform(Protocol):
         """Store the status; False when the resource has changed since it was read."""
 
     def complete(self, status: ClusterStatus) -> ClusterStatus:
-        """The status with what only this platform knows."""
+        """Add platform-specific fields to the status."""
 
     async def tell(
         self, reason: EventReason, note: str, *, kind: Literal["Normal", "Warning"] = "Normal"
@@ -166,7 +166,7 @@ class Platform(Protocol):
         """Store the genesis, once: ActionError if there is one."""
 
     async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
-        """Give these clients their key and `files`; whether anything changed."""
+        """Give these clients their key and `files`. Returns True if anything changed."""
 
     # --- starting from a backup ------------------------------------------------------------------
 

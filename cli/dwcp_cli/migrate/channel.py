@@ -23,16 +23,16 @@ from dwcp.gateway.services import METHODS
 
 CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
-"""Calls on one connection, before another one is opened: its numbers are limited."""
+"""The number of calls before a new connection is opened, because stream ids are limited."""
 CANCEL: Final = 8
-"""The HTTP/2 code for a call that nobody waits for."""
+"""The HTTP/2 error code for a cancelled call."""
 DEADLINE_EXCEEDED, UNAVAILABLE, UNAUTHENTICATED = 4, 14, 16
 _PREFIX: Final = struct.Struct(">BL")
 _RESET: Final = struct.Struct(">L")
 
 
 class Call(Stream):
-    """A call: its request, and what has arrived of the answer."""
+    """A call: its request, and the received part of the answer."""
 
     __slots__ = ("failure", "last", "received")
 
@@ -74,7 +74,7 @@ class Call(Stream):
         raise errors.Refused(code, text)
 
     def fail(self, failure: Exception) -> None:
-        """End the call here."""
+        """Fail the call locally."""
         self.failure = failure
         self.arrived(b"", ended=True)
 
@@ -104,7 +104,7 @@ class ClientConnection(Connection):
         return call
 
     def send(self, call: Call, data: bytes, *, last: bool) -> None:
-        """Send a part of the request. What the server's windows don't allow is sent later."""
+        """Send a part of the request. Data beyond the server's windows is sent later."""
         self.answer(call, b"", data, b"")
         if last:
             call.last = True
@@ -208,7 +208,7 @@ class Channel:
                     _, connection = await asyncio.get_running_loop().create_connection(
                         ClientConnection, url.hostname or "", url.port or 2379, ssl=tls
                     )
-            except OSError as error:  # TimeoutError and ssl.SSLError are
+            except OSError as error:  # includes TimeoutError and ssl.SSLError
                 problems.append(f"{endpoint}: {str(error) or 'no answer'}")
             else:
                 return connection

@@ -1,6 +1,6 @@
 """Makes all keys of one store equal to another's, and compares both by hash.
 
-Only differences are written, so a copy that was interrupted starts again and soon is where it was.
+Only differences are written, so an interrupted copy catches up quickly after a restart.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dwcp_cli.migrate.leases import Leases
 from dwcp_cli.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, Store, header_of, pages
 
 OPERATIONS_MAX: Final = 120
-"""In a transaction: etcd and DWCP allow 128."""
+"""The maximum per transaction. etcd and DWCP allow 128."""
 TRANSACTION_BYTES: Final = 1024 * 1024
 """An operation that is larger is sent alone."""
 _LENGTHS: Final = struct.Struct(">LLq")
@@ -28,7 +28,7 @@ _LENGTHS: Final = struct.Struct(">LLq")
 
 @dataclass
 class Progress:
-    """How far a copy or a comparison is, in keys."""
+    """The progress of a copy or a comparison, in keys."""
 
     total: int = 0
     done: int = 0
@@ -70,7 +70,7 @@ async def copy_keys(leader: Store, follower: Store, leases: Leases, progress: Pr
 async def _differences(
     wanted: Iterable[KeyValue], there: Iterable[KeyValue], leases: Leases
 ) -> AsyncIterator[pb.RequestOp]:
-    """What makes `there` equal to `wanted`."""
+    """The operations that make `there` equal to `wanted`."""
     left = {kv.key: kv for kv in there if not kv.key.startswith(OWN_KEYS)}
     for kv in wanted:
         if kv.key.startswith(OWN_KEYS):

@@ -54,7 +54,7 @@ class Position(msgspec.Struct, frozen=True):
 
 
 class _ChangedError(Exception):
-    """The follower isn't what it should be: all keys have to be compared."""
+    """The follower has changed unexpectedly, so all keys must be compared."""
 
 
 async def prepare(leader: Store, follower: Store) -> None:
@@ -118,7 +118,7 @@ class Follower:
                 task.cancel()
 
     def listen(self, revision: int) -> None:
-        """Collect the leader's changes after a revision. Before `run`, this saves time there."""
+        """Collect the leader's changes after a revision. Call it before `run` to save time."""
         self._waiting = asyncio.Queue(RESPONSES_WAITING_MAX)
         self._reading = asyncio.create_task(self._read(self._waiting, revision + 1))
 
@@ -208,13 +208,13 @@ class Follower:
                     revision = answer.header.revision
                 if events:
                     await self._apply(events)
-                elif revision > self.revision:  # the changes are of keys that nobody may see
+                elif revision > self.revision:  # only hidden keys changed
                     self._advance(revision, self.own_revision)
         finally:
             self.stop_listening()
 
     async def _read(self, waiting: _Changes, start: int) -> None:
-        """Queue the leader's changes, and what ended them."""
+        """Queue the leader's changes, and the error that ended them."""
         try:
             async with aclosing(self._changes(start)) as changes:
                 async for answer in changes:

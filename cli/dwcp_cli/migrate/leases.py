@@ -19,10 +19,10 @@ from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_cli.migrate.stores import Store, first, header_of
 
 ROUND_S: Final = 0.5
-"""Between two looks for new leases."""
+"""The interval between checks for new leases."""
 CHECK_S_MAX: Final = 15.0
 SPARE_S: Final = 1.0
-"""How much longer than the leader's lease the follower's copy lives at least."""
+"""The minimum time by which the follower's copy outlives the leader's lease."""
 AT_ONCE: Final = 50
 NOT_FOUND: Final = 5
 EXISTS: Final = 9

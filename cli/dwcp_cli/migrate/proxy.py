@@ -34,7 +34,7 @@ from dwcp_cli.migrate.roles import LEADER, LeaderRecord, Roles
 from dwcp_cli.migrate.stores import Store, first, header_of
 
 CATCH_UP_S: Final = 10.0
-"""Before the pause."""
+"""How long the follower may take to catch up before writes pause."""
 PAUSE_S: Final = 0.9
 """If the stores aren't equal after this time, a cut-over is given up."""
 ROLL_BACK_S: Final = 2.0
@@ -59,7 +59,7 @@ WRITES: Final = {
     "Election.Resign",
 }
 WAITS: Final = {"Lock.Lock", "Election.Campaign"}
-"""These may take as long as somebody else holds a lock."""
+"""These methods can block as long as another client holds a lock."""
 MOVED: Final = "etcdserver: the leader has changed during the request: try again"
 
 _T = TypeVar("_T")
@@ -238,7 +238,7 @@ class Proxy:
                     follower.stop_listening()
 
     async def _cut_over(self, last: int, cluster: int, follower: Follower) -> None:
-        """Record the new roles and take them over. `cluster` is DWCP's id."""
+        """Record the new roles and switch to them. `cluster` is DWCP's id."""
         floor, revisions = self.follower.own_revision, self.roles.revisions
         record = LeaderRecord("DWCP", revisions.offset + last, floor)
         position = Position(cluster, floor)
@@ -319,7 +319,7 @@ class Proxy:
 
     @asynccontextmanager
     async def _paused(self) -> AsyncIterator[None]:
-        """Let new writes wait."""
+        """Pause new writes."""
         began_s = time.monotonic()
         self._open.clear()
         try:
@@ -350,7 +350,7 @@ class Proxy:
         position: Position | None = None,
         follower: Follower | None = None,
     ) -> None:
-        """Take the recorded roles over."""
+        """Switch to the recorded roles."""
         old = self.roles
         await self._stop_following()
         self._begin(record, position, follower)
@@ -394,9 +394,9 @@ class Proxy:
 
 
 async def _compact(store: Store, revision: int) -> pb.ResponseHeader:
-    """Delete the history of a store that will lead: its revisions up to now are nobody's.
+    """Compact the future leader, whose revisions so far no client has seen.
 
-    Then it refuses what clients remember from before (revisions.py). Returns its newest header.
+    It then refuses clients' old revisions (revisions.py). Returns its newest header.
     """
     request = pb.CompactionRequest(revision=revision)
     try:

@@ -4,7 +4,8 @@ Until the cut-over, revisions are etcd's, and clients use them in transactions. 
 which keys a range has, with their revisions, and DWCP adds the values. If DWCP has other keys or is
 late, etcd answers alone, and the read is counted.
 
-A read is as new as in etcd: it first asks for etcd's newest revision, and waits until DWCP has it.
+A read is as fresh as in etcd: it first asks for etcd's newest revision, and waits until DWCP has
+it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class MovedReads:
         self.different = 0
         self._share = 0
         self._next: asyncio.Task[int] | None = None
-        """Asks for the newest revision as soon as the question before it is answered."""
+        """Requests the newest revision as soon as the previous request is answered."""
         self._last: asyncio.Task[int] | None = None
 
     def chooses(self, request: pb.RangeRequest) -> bool:
@@ -81,7 +82,7 @@ class MovedReads:
         return answer  # type: ignore[no-any-return]
 
     async def _newest(self, leader: Store) -> int:
-        """The leader's revision now. Reads that begin at the same time share one question."""
+        """The leader's revision now. Reads that begin at the same time share one request."""
         if self._next is None:
             self._next = asyncio.create_task(self._ask(leader, self._last))
         return await asyncio.shield(self._next)

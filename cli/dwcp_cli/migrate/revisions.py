@@ -84,7 +84,7 @@ class Revisions:
         for name in ("max_mod_revision", "max_create_revision"):
             asked = getattr(request, name)
             if 0 < asked <= self.offset:
-                # Who waits for a lock asks for older waiters like this. "None" would be wrong.
+                # Lock waiters use this to find older waiters. An empty answer would be wrong.
                 raise errors.Refused(errors.OUT_OF_RANGE, COMPACTED)
             setattr(request, name, max(asked - self.offset, 0))
 

@@ -38,8 +38,8 @@ class Roles:
     moved: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the roles have changed again. Then these no longer count."""
     last: int = 0
-    """The leader's last revision in this role; 0 if it failed and nobody knows."""
+    """The leader's last revision in this role; 0 if unknown after a failure."""
     next: Roles | None = None
-    """What came after these, once they have moved."""
+    """The next roles, once these have changed."""
     abandoned: bool = False
-    """The leader has failed: whatever it still answers doesn't count."""
+    """The leader has failed, and its late answers are ignored."""

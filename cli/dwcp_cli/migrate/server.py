@@ -37,7 +37,7 @@ STATUS_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class _Client:
-    """Who calls. The gateway's servers hand this to the functions below."""
+    """A caller. The gateway's servers hand this to the functions below."""
 
     proxy: Proxy
     token: str
@@ -109,13 +109,13 @@ class _Http(Gateway):
 
 
 def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
-    """What serves the proxy over HTTP/1 and gRPC, for `dwcp.gateway.port.open_port`."""
+    """The proxy's HTTP/1 and gRPC servers, for `dwcp.gateway.port.open_port`."""
     metrics = GatewayMetrics()
     return _Http(proxy, metrics).runner(), _Rpc(_Clients(proxy), metrics)
 
 
 class Status(msgspec.Struct, frozen=True):
-    """Where a migration is.
+    """The status of a migration.
 
     leader: the store that answers writes, `etcd` or `DWCP`
     following: the other store has all keys, and gets changes as they happen
@@ -165,7 +165,7 @@ async def status(proxy: Proxy) -> Status:
 
 
 def control_runner(proxy: Proxy) -> web.AppRunner:
-    """What serves the control port."""
+    """The aiohttp runner for the control port."""
 
     async def show(_request: web.Request) -> Any:
         return await status(proxy)

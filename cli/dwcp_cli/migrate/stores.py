@@ -36,7 +36,7 @@ class Store(Protocol):
     async def call(
         self, method: str, request: Message, token: str | None = None, *, limited: bool = True
     ) -> Any:
-        """One answer."""
+        """Call a unary method."""
 
     def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
@@ -45,7 +45,7 @@ class Store(Protocol):
 
 
 class RemoteStore:
-    """etcd, or a gateway. `user` is (name, password), for what a migration itself asks."""
+    """etcd, or a gateway. `user` is (name, password), for the migration's own calls."""
 
     def __init__(self, name: str, channel: Channel, user: tuple[str, str] | None = None) -> None:
         self.name = name

@@ -17,7 +17,7 @@ from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_cli.migrate.roles import Roles
 
 EVERY_WATCH: Final = -1
-"""The watch id of progress that holds for all watches of a stream."""
+"""The watch id of a progress notification for all watches of a stream."""
 ANSWERS_WAITING_MAX: Final = 64
 PROGRESS_S: Final = 0.05
 REST_S: Final = 5.0
@@ -61,7 +61,7 @@ class _Relay:
         """The old leader has delivered everything."""
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Take the client's requests. What comes during a change waits for the new leader."""
+        """Handle the client's requests. During a role change, they wait for the new leader."""
         try:
             async for request in requests:
                 if request.HasField("create_request"):
@@ -132,7 +132,7 @@ class _Relay:
         self._requests.put_nowait(request)
 
     async def _pump(self) -> None:
-        """Queue the leader's answers, and what ended them."""
+        """Queue the leader's answers, and the error that ended them."""
         answers, token = self._answers, self._token
         try:
             stream = self._roles.leader.stream("Watch.Watch", _taken(self._requests), token)

@@ -7,7 +7,7 @@ local      a cluster of processes on this machine, and how to break it
 kube       a cluster in a namespace on Kubernetes, and how to break it
 links      the network between local members: slow, or cut in one direction or both
 processes  the processes of local members
-logs       local members that ended without our doing
+logs       local members that exited unexpectedly
 load       clients that read, write and watch, in a process of their own
 history    what the clients saw, and the checks of it
 """

@@ -68,8 +68,8 @@ def register(state: Hashable, action: Hashable) -> tuple[bool, Hashable]:
 def _searched(calls: Sequence[Operation]) -> list[linear.Operation]:
     """The calls for the search, without unanswered writes that nobody has seen.
 
-    Such a write can stand at the very end, where it explains nothing. Each one that is left out
-    halves the orders to search.
+    Such a write can be ordered last, where it affects no read. Each one that is left out halves the
+    orders to search.
     """
     seen = _seen_values(calls)
     return [

@@ -41,7 +41,7 @@ for thread in map(int, os.listdir("/proc/1/task")):
             sys.exit(f"ptrace: {os.strerror(ctypes.get_errno())}")
 time.sleep(float(sys.argv[1]))
 """
-"""The kernel lets the process go on when its debugger ends."""
+"""The kernel resumes the process when its debugger exits."""
 _FILL: Final = """
 import pathlib, resource, sys, time
 log = max(pathlib.Path(sys.argv[2]).glob("wal/*.seg"))
@@ -135,7 +135,7 @@ class KubeCluster:
         )
 
     async def unplanned(self) -> list[str]:
-        """See schedule.Cluster. Only ends that Kubernetes still remembers are seen."""
+        """See schedule.Cluster. Finds only exits that Kubernetes still remembers."""
         found = []
         for pod in await self._pods():
             for container in pod["status"].get("containerStatuses", ()):
@@ -170,7 +170,7 @@ class KubeCluster:
         await self._kubectl("wait", f"pod/{name}", "--for=condition=Ready=false", "--timeout=30s")
 
     async def _change_resources(self, _name: str, dice: Random) -> None:
-        """Another limit of memory restarts all members, one after the other."""
+        """Change the memory limit, which restarts all members one at a time."""
         limit = f"{dice.randint(600, 1200)}Mi"
         await self._patch({"resources": {"limits": {"memory": limit}}})
         await self._until_settled()

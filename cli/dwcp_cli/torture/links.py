@@ -1,8 +1,8 @@
-"""The network between local members: a proxy before each peer port, which is slow, or cut off.
+"""The network between local members: a proxy for each peer port delays or blocks traffic.
 
-Members listen on a port of their own (`MemberPorts.listen_port`); what the genesis names belongs to
-the proxy. Every member dials every other one and sends over the connection that it dialed. So the
-two directions between two members are two connections, and can fail apart.
+Members listen on a port of their own (`MemberPorts.listen_port`); the port in the genesis belongs
+to the proxy. Every member dials every other one and sends over the connection that it dialed. So
+the two directions between two members are two connections, and can fail independently.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from dwcp_operator.local.ports import LOOPBACK
 
 CHUNK_BYTES: Final = 65_536
 CHUNKS_MAX: Final = 64
-"""So many chunks wait in a slow connection; then its sender waits."""
+"""A slow connection buffers this many chunks before it blocks the sender."""
 LOOK_S: Final = 0.1
 CUT: Final = math.inf
-"""The delay of a link that delivers nothing until it is mended."""
+"""The delay of a link that delivers nothing until it is restored."""
 
 Pair = tuple[str, str]
-"""Who dialed, and whom."""
+"""The member that dialed, and the member that it dialed."""
 
 
 class Links:
@@ -39,11 +39,11 @@ class Links:
         self._closed = False
 
     def slow_down(self, pairs: Iterable[Pair], delay_s: float) -> None:
-        """Deliver what these pairs send later by `delay_s`, or not at all (CUT)."""
+        """Delay the traffic of these pairs by `delay_s`, or block it (CUT)."""
         self._delays_s.update(dict.fromkeys(pairs, delay_s))
 
     def mend(self, pairs: Iterable[Pair]) -> None:
-        """Let these pairs send without delay again; what waited is delivered at once."""
+        """Remove the delay for these pairs, and deliver buffered data at once."""
         for pair in pairs:
             self._delays_s.pop(pair, None)
 
@@ -89,7 +89,7 @@ class Links:
     async def _carry(
         self, source: asyncio.StreamReader, target: asyncio.StreamWriter, pair: Pair
     ) -> None:
-        """Bring bytes over in order until one side closes."""
+        """Forward bytes in order until one side closes."""
         waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
         both = (
             asyncio.create_task(_read(source, waiting)),
@@ -109,7 +109,7 @@ class Links:
     async def _deliver(
         self, waiting: asyncio.Queue[tuple[float, bytes]], target: asyncio.StreamWriter, pair: Pair
     ) -> None:
-        """Write each chunk as late as the link is slow now."""
+        """Write each chunk after the link's current delay."""
         while True:
             read_s, data = await waiting.get()
             while (late_s := read_s + self._delay_s(pair) - time.monotonic()) > 0:  # noqa: ASYNC110

@@ -35,7 +35,7 @@ from dwcp_cli.torture.history import Operation, Seen, stale_reads, watch_faults
 
 CLIENTS: Final = 2
 TASKS: Final = 3
-"""So many tasks of each client share the keys of a round."""
+"""The number of tasks per client that share the keys of a round."""
 KEYS: Final = 5
 ROUND_S: Final = 20.0
 PAUSE_S: Final = 0.15
@@ -46,7 +46,7 @@ OPERATION_MS_MAX: Final = 5_000
 SILENCE_S_MAX: Final = 120.0
 """A cluster that executes nothing for this long has not recovered from its faults."""
 GAP_MS_MIN: Final = 100
-"""Shorter gaps between two acknowledged writes are no pause."""
+"""Shorter gaps between two acknowledged writes do not count as a pause."""
 FAULTS_MAX: Final = 20
 """One mistake can break many promises: report at most this many."""
 LEDGER_KEYS: Final = 2_000
@@ -55,11 +55,11 @@ PREFIX: Final = "torture/"
 
 
 class Report(Struct, frozen=True, omit_defaults=True):
-    """One line on stdout; every field is absent unless it is what the line says.
+    """One line on stdout. Only the relevant fields are set.
 
-    pause_ms: so long no write was acknowledged, until now. counts: what was done so far. fault: a
-    promise that was broken. operation, event: the history in which it was. liars: the members that
-    the clients caught lying. done: all checks were made.
+    pause_ms: the length of a gap in acknowledged writes that just ended. counts: what was done so
+    far. fault: a promise that was broken. operation, event: the history that shows it. liars: the
+    members that the clients caught lying. done: all checks were made.
     """
 
     ready: bool = False
@@ -155,7 +155,7 @@ class Round:
         return str(self._writes)
 
     async def _call(self, client: Client, call: Operation) -> bool:
-        """Do it and note what came back; False when nothing did."""
+        """Run an operation and record its result. Returns False if there was no answer."""
         try:
             answered = await _SEND[call.kind](client, call)
         except errors.NotExecuted:
@@ -263,7 +263,7 @@ class Ledger:
             )
 
     async def _until_answered(self, send: Callable[[], Awaitable[None]]) -> None:
-        """Repeat it: writing a key's newest value again changes nothing."""
+        """Retry until answered. Writing a key's newest value again changes nothing."""
         while True:
             try:
                 return await send()
@@ -301,7 +301,7 @@ class RoundWatch:
         self._news = asyncio.Event()
 
     async def run(self) -> None:
-        """Take what comes, until cancelled. Now and then another watch goes on behind this one."""
+        """Collect events until cancelled. Occasionally, resume with a new watch."""
         while True:
             until_s = time.monotonic() + 1.5 * ROUND_S
             async with self._client.watch(
@@ -398,7 +398,7 @@ class Load:
         await self._forget(one.prefix, revision)
 
     def _check(self, one: Round) -> None:
-        """Judge a round and forget what its watches saw. Raises BrokenPromiseError."""
+        """Check a round and forget what its watches saw. Raises BrokenPromiseError."""
         faults = stale_reads(one.operations)
         shown: list[Seen] = []
         for watch in self._watches:
@@ -422,7 +422,7 @@ class Load:
 
 
 async def run(directory: Path, seed: str, say: Say) -> None:
-    """Work with the cluster whose client lies in `directory` until stdin ends."""
+    """Run the load with the client files in `directory` until stdin closes."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(Client.from_directory(directory, documents=False))
@@ -447,7 +447,7 @@ async def run(directory: Path, seed: str, say: Say) -> None:
 
 
 def leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    """What went wrong, without the groups around it."""
+    """Flatten exception groups into their exceptions."""
     return [
         leaf
         for error in group.exceptions

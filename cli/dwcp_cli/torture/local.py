@@ -202,7 +202,7 @@ class LocalCluster:
             self._links.mend(pairs)
 
     async def _fill_disk(self, name: str, dice: Random) -> None:
-        """Let no file of a member grow beyond its log, which it takes for a full disk."""
+        """Simulate a full disk: limit a member's files to the current size of its log."""
         process = self._processes.of([name]).get(name)
         log = max((self._layout.volume(name) / "wal").glob("*.seg"))
         if process is None:
@@ -218,7 +218,7 @@ class LocalCluster:
     # --- members and protocols ---------------------------------------------------------------
 
     async def _lie(self, name: str, dice: Random) -> None:
-        """Restart a member as a liar, and then replace it: what it has signed stays signed."""
+        """Restart a member as a liar, then replace it, because its signed lies are permanent."""
         self.liars.add(name)
         strategy = {name: dice.choice(LIES)}
         self._layout.testing.write_text(json.dumps(strategy), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Members that ended on their own, found in the logs of a local cluster."""
+"""Finds unexpected exits of members in the logs of a local cluster."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import Final
 from dwcp_operator.local.layout import Layout
 
 STOPPED: Final = re.compile(r"^\S+ (\S+) stopped \((?:exit code (\d+)|signal (\d+))\)")
-"""What the supervisor says about a member's end, after the time."""
+"""The supervisor's log message for a member's exit, after the timestamp."""
 SIGKILL: Final = 9
 OURS: Final = (f"[Errno {errno.EFBIG}]", "ConnectionResetError")
 """Errors that we cause: a file that cannot grow, and a connection that was cut."""
 
 
 class Logs:
-    """Reads what was added to the logs since the last look."""
+    """Reads what was added to the logs since the last read."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
@@ -31,7 +31,7 @@ class Logs:
         self._kills[name] += 1
 
     def unplanned(self) -> list[str]:
-        """Unplanned ends of members, and errors that no code expected, since the last call."""
+        """Unplanned exits of members, and unhandled errors, since the last call."""
         found = []
         for line in self._added(self._layout.supervisor_log):
             ended = STOPPED.match(line)
@@ -49,7 +49,7 @@ class Logs:
         return code == "0"
 
     def _added(self, path: Path) -> list[str]:
-        """The lines since the last look, also those that were moved aside (`files.rotate`)."""
+        """The lines added since the last read, including rotated ones (`files.rotate`)."""
         lines = []
         for file in (path.with_name(path.name + ".1"), path):
             number = file.stat().st_ino if file.exists() else None

@@ -1,4 +1,4 @@
-"""One run: a cluster, the clients beside it, the faults between, and what came of it."""
+"""One torture run: the cluster, its clients, the injected faults and the result."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CHECK_S_MAX: Final = 300.0
 HISTORY: Final = "history.jsonl"
 FAULTS: Final = "faults.log"
 NOTED_MS_MIN: Final = 1_000
-"""Pauses from this length on stand in the list of faults."""
+"""Pauses of at least this length appear in the list of faults."""
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class Run:
         self._done = False
 
     async def run(self, duration_s: float, on_progress: Callable[[Result, float], None]) -> None:
-        """Do all of it; what went wrong stands in `result.faults`."""
+        """Run the whole test. Failures are recorded in `result.faults`."""
         began_s = time.monotonic()
         try:
             await self._cluster.start()
@@ -97,7 +97,7 @@ class Run:
             reading.cancel()
 
     async def _first(self, reading: asyncio.Task[None], work: Coroutine[Any, Any, object]) -> None:
-        """Do some work, unless the clients end before: they have found something then."""
+        """Do some work, unless the clients exit first because they found a violation."""
         task = asyncio.create_task(work)
         try:
             await asyncio.wait((reading, task), return_when=asyncio.FIRST_COMPLETED)
@@ -117,7 +117,7 @@ class Run:
             await asyncio.sleep(1.0)
 
     async def _look(self) -> None:
-        """Note the members that have ended without our doing."""
+        """Record the members that exited unexpectedly."""
         try:
             self.result.faults += await self._cluster.unplanned()
         except TortureError as error:

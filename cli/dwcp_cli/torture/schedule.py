@@ -1,4 +1,4 @@
-"""Which fault comes next, and to whom: all of it drawn from one seed.
+"""Chooses the next fault and its target from one seed.
 
 Faults come in turns. A turn breaks at most as many members as the cluster tolerates, each up to
 three times in a row. The next turn begins when all members vote again, so writes go on.
@@ -20,7 +20,7 @@ HEAL_S_MAX: Final = 120.0
 """After a fault all members must vote again within this time."""
 IN_A_ROW_MAX: Final = 3
 SHOWS_S: Final = 1.0
-"""Answers that were under way still come after a fault: the pause may begin so much later."""
+"""Answers in flight still arrive after a fault, so the pause may start this much later."""
 RECENT_MAX: Final = 64
 """A pause is attributed to at most this many recent faults."""
 
@@ -35,7 +35,7 @@ class Hits(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A kind of fault. `inject` breaks a member (or whatever it hits) and mends it again.
+    """A kind of fault. `inject` breaks a member (or whatever it hits) and then restores it.
 
     `share` says how often it is drawn, compared with the others. `is_last`: it ends the member's
     process, so that nothing else can happen to this member in the same turn.
@@ -86,7 +86,7 @@ class Cluster(Protocol):
 
 
 class TortureError(Exception):
-    """The cluster did not do what it must do; says what."""
+    """The cluster misbehaved. The message says how."""
 
 
 @dataclass(slots=True)
@@ -114,9 +114,9 @@ class Tally:
         return self.recent[-1]
 
     def paused(self, pause_ms: int) -> None:
-        """No write was acknowledged for this long, until now: note it for the faults meanwhile.
+        """Attribute a write pause that just ended to the faults that happened during it.
 
-        They include those that began just before: answers on their way came after them.
+        This includes faults that began just before it, since answers were still in flight.
         """
         since_s = time.monotonic() - pause_ms / 1000
         for fault in self.recent:
@@ -141,7 +141,7 @@ class Schedule:
         self._dice.shuffle(self._drawn)
 
     async def run(self, until_s: float) -> None:
-        """Break and mend until then. Raises TortureError, in a group when it comes from a fault."""
+        """Inject faults until the deadline. Raises TortureError, in a group if from a fault."""
         while time.monotonic() < until_s:
             members = sorted(await self._cluster.members())
             async with asyncio.TaskGroup() as group:
@@ -150,7 +150,7 @@ class Schedule:
             await self._healed()
 
     def _turn(self, members: Sequence[str]) -> list[list[tuple[Fault, str]]]:
-        """Rows of faults that happen side by side; each row breaks one member, or none."""
+        """Sequences of faults that run concurrently. Each breaks at most one member."""
         rows: list[list[tuple[Fault, str]]] = [[]]  # the first one breaks none
         for victim in self._dice.sample(members, self._dice.randint(1, self._cluster.tolerated)):
             rows.append([])

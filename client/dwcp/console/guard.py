@@ -5,8 +5,8 @@ four things are checked before any handler runs:
 
 - the Host header names this gateway. Otherwise another site could point its own name at
   127.0.0.1 (DNS rebinding), and its page would count as ours;
-- Origin and Sec-Fetch-Site, where the browser sends them, say that the page is ours;
-- what changes something carries a header that other sites' pages can't set;
+- Origin and Sec-Fetch-Site, if the browser sends them, say that the page is ours;
+- requests that change data carry a header that other sites' pages can't set;
 - the session cookie is SameSite=Strict, and no script can read it.
 
 The page itself may load scripts, styles and data from this server only.
@@ -23,7 +23,7 @@ from aiohttp import web
 
 COOKIE: Final = "dwcp-session"
 HEADER: Final = "DWCP-Console"
-"""Sent by the page with everything that changes something."""
+"""The page sends this header with every request that changes data."""
 HEADERS: Final = {
     "Content-Security-Policy": "; ".join(
         (

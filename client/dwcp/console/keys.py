@@ -76,7 +76,7 @@ class Change(Struct, frozen=True, rename="camel"):
 class Entry(Struct, frozen=True, rename="camel"):
     """A key with its whole value, None if it doesn't exist, and its changes, newest first.
 
-    `compacted` is the revision before which changes were forgotten, 0 if all are there.
+    `compacted` is the revision before which changes were deleted, or 0 if none were.
     """
 
     key: bytes
@@ -107,7 +107,7 @@ class LeaseRow(Struct, frozen=True, rename="camel"):
 
 
 async def listing(backend: Backend, prefix: bytes, after: bytes) -> Listing:
-    """A page of the keys that begin with `prefix`, from the one after `after` on."""
+    """A page of the keys that start with `prefix` and follow the key `after`."""
     first, end = prefix or b"\0", prefix_end(prefix)
     asked = RangeRequest(after + b"\0" if after else first, end, limit=PAGE_MAX)
     (header, page), (_, every) = await asyncio.gather(
@@ -147,7 +147,7 @@ async def _history(backend: Backend, key: bytes, revision: int) -> tuple[tuple[C
                 except errors.Compacted as error:
                     compacted = error.compact_revision
     except TimeoutError:
-        pass  # a long history: what has come is shown
+        pass  # a long history: show the part that has arrived
     return tuple(reversed(changes)), compacted
 
 
@@ -163,7 +163,7 @@ async def _until(backend: Backend, key: bytes, start: int, revision: int) -> Asy
 
 
 async def edit(backend: Backend, wanted: Edit) -> int:
-    """Write or delete a key; the revision since. Raises errors.Refused if it was changed."""
+    """Write or delete a key, and return the revision. Raises errors.Refused if it changed."""
     request: PutRequest | DeleteRangeRequest = DeleteRangeRequest(wanted.key)
     if wanted.value is not None:
         request = PutRequest(wanted.key, wanted.value, ignore_lease=wanted.seen > 0)
@@ -178,7 +178,7 @@ async def edit(backend: Backend, wanted: Edit) -> int:
 
 
 async def leases(backend: Backend) -> list[LeaseRow]:
-    """All leases, the one that ends first first."""
+    """All leases, in order of expiry."""
     _, found = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
     asked = (
         backend.ask(LeaseTimeToLiveRequest(one, keys=True), LeaseTimeToLiveResponse)

@@ -1,7 +1,7 @@
 """The overview that the page draws, computed from members' reports: no clock, no I/O.
 
-What one member says of itself is its own claim. Epoch, view, leader and mode are those on which
-f+1 reports agree, so that one liar can't change them.
+A member's report about itself may be false. Epoch, view, leader and mode are those on which f+1
+reports agree, so that one liar can't change them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import EvidenceSummary, StatusView
 
 State = Literal["voting", "not-voting", "down"]
-"""It votes; it answers and says why it doesn't vote; it doesn't answer."""
+"""A member votes, or answers with the reason why it doesn't, or doesn't answer."""
 EventKind = Literal["epoch", "view", "mode", "member", "evidence"]
 
 _Said = TypeVar("_Said", bound=Hashable)
@@ -36,7 +36,7 @@ class Sight:
 
 
 class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
-    """One member. `lag` counts log entries, `last_contact_ms` is None if it was never heard."""
+    """One member. `lag` counts log entries, `last_contact_ms` is None if it never answered."""
 
     name: str
     address: str
@@ -72,7 +72,7 @@ class Event(Struct, frozen=True, rename="camel"):
 
 
 class Agreed(Struct, frozen=True, rename="camel"):
-    """What f+1 members report alike; None where they don't."""
+    """The values on which f+1 members agree. All others are None."""
 
     epoch: int | None = None
     view: int | None = None
@@ -127,7 +127,7 @@ def overview(record: EpochRecord, sights: Mapping[str, Sight]) -> Overview:
 
 
 def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
-    """What f+1 of these reports say alike."""
+    """Find the values on which f+1 of these reports agree."""
     n = len(record.members)
     needed = liars(n, record.trust) + 1
     names = {member.name for member in record.members}
@@ -173,7 +173,7 @@ def began(epoch: int, protocol: str, members: int, at_ms: int | None) -> Event:
 
 
 def known(before: Overview | None, after: Overview) -> Overview:
-    """`after`, with what its members don't agree on taken from `before`."""
+    """`after`, with values from `before` wherever the members disagree."""
     if before is None:
         return after
     old, new = before.agreed, after.agreed
@@ -190,7 +190,7 @@ def known(before: Overview | None, after: Overview) -> Overview:
 
 
 def term(seen: Overview) -> str:
-    """What the protocol calls the reign of one leader."""
+    """The protocol's word for the period of one leader."""
     return "term" if seen.protocol == "raft" else "view"
 
 
@@ -248,7 +248,7 @@ def _row(
 
 
 def _links(names: Sequence[str], reports: Mapping[str, StatusView]) -> Iterable[LinkRow]:
-    """Each pair once, as either end has measured the link."""
+    """One link for each pair of members, as measured by either end."""
     seen = {(r.name, peer.name): peer for r in reports.values() for peer in r.peers}
     for a, one in enumerate(names):
         for b, other in enumerate(names[a + 1 :], a + 1):

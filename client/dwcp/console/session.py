@@ -23,7 +23,7 @@ class Right(Struct, frozen=True, rename="camel"):
 class Session(Struct, frozen=True, rename="camel"):
     """Who is signed in, and as which client of which cluster. `rights` is None for all rights.
 
-    `signs_in`: people sign in here; otherwise whoever reaches the gateway is its client.
+    `signs_in`: users must sign in. Otherwise anyone who can reach the gateway acts as its client.
     """
 
     cluster: str

@@ -70,7 +70,7 @@ class State:
             place = cast("MapObject", place.child(key, "map"))
         return place
 
-    # judging
+    # validating
 
     def check(self, edits: Sequence[Edit], names: Sequence[int]) -> None:
         """Raise BadEdit or BadValue if an edit is invalid.

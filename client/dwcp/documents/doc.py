@@ -1,4 +1,4 @@
-"""One document of a client: what its user reads and edits (documents.py does the rest)."""
+"""The API for reading and editing one document. documents.py synchronizes it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Doc:
 
     @property
     def document(self) -> Document:
-        """The replica itself; change it by `edit` only."""
+        """The local replica. Change it only through `edit`."""
         return self._owner.store.document(self.name)
 
     @property
@@ -50,7 +50,7 @@ class Doc:
         return show(self.document, self._owner.resolutions, self._owner.now_ms())
 
     def get(self, path: str | tuple[str, ...], kind: Kind) -> Value:
-        """The JSON view of one object, or None when it is not there."""
+        """The JSON view of one object, or None if it does not exist."""
         return self.document.get(path, kind)
 
     def conflicts(self) -> list[Conflict]:
@@ -63,7 +63,7 @@ class Doc:
 
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
-        """Edit at once and offline; at the end all edits are one signed operation, kept and sent.
+        """Edit locally. At the end, the edits are saved and sent as one signed operation.
 
         Raises dwcp.crdt.Refused when this client may not write, OutboxFull, DocumentFileError.
         """
@@ -76,7 +76,7 @@ class Doc:
         self._owner.made(self.name, list(document.operations(made)))
 
     def settle(self, path: tuple[str, ...], value: Value) -> None:
-        """Decide a conflict: write a value over all its values. Raises LookupError without one."""
+        """Resolve a conflict by overwriting its values. Raises LookupError if there is none."""
         conflict = conflict_at(self.document, path)
         if conflict is None:
             raise LookupError(f"there is no conflict at {'/'.join(path)}")

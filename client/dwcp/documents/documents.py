@@ -62,7 +62,7 @@ PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
 FOLLOW_MS: Final = 2_000
-"""The time limit for learning what is agreed. After it, the question is repeated later."""
+"""The timeout for fetching agreed values. After it, the request is retried later."""
 FOLLOW_S: Final = 60.0
 """The interval between checks of the agreed strategies."""
 FOLLOW_AGAIN_S: Final = 2.0
@@ -71,7 +71,7 @@ STRANDED_TICKS: Final = 30
 
 
 class Documents:
-    """The documents of one client, over connections of their own to the members in `via`."""
+    """The documents of one client. They use separate connections to the members in `via`."""
 
     def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
         self._hooks = hooks
@@ -84,7 +84,7 @@ class Documents:
         self.denied: Counter[str] = Counter()
         self.log_way = LogWay()
         self.by_log = self.by_gossip = 0
-        """Operations that the log confirmed; edits that it did not, and that were gossiped."""
+        """The numbers of operations that the log confirmed, and of edits gossiped instead."""
         self._authors = EpochAuthors(hooks.checker.records.records)
         rules = Rules(hooks.genesis.hash(), hooks.verifier, self._authors)
         self._file = None if path is None else DocumentFile(path)
@@ -120,7 +120,7 @@ class Documents:
                 self._introduce(member, name)
 
     def grow(self) -> None:
-        """Connect to members that are new, and count by the newest record."""
+        """Connect to new members, and count receipts according to the newest record."""
         records = self._hooks.checker.records
         for record in records.records:
             self._authors.add(record)
@@ -168,7 +168,7 @@ class Documents:
         return int(asyncio.get_running_loop().time() * 1000)
 
     def level(self, name: str) -> int:
-        """How many members showed the version that is here."""
+        """The number of members that reported the same version as ours."""
         document, count = self.store.find(name), 0
         for member, connection in self._connections.items():
             exchange = self.exchanges.about(member, name) if connection.up else None
@@ -182,17 +182,17 @@ class Documents:
         return f"{said}; refused: {dict(self.denied)}" if self.denied else said
 
     def outbox(self, name: str) -> Outbox:
-        """What waits for receipts."""
+        """The operations that wait for receipts."""
         if name not in self._outboxes:
             self._outboxes[name] = Outbox(name, self._voters(), self._hooks.verifier)
         return self._outboxes[name]
 
     def may_edit(self, name: str) -> None:
-        """Raises OutboxFull when too much waits for receipts already."""
+        """Raise OutboxFull if too many operations already wait for receipts."""
         self.outbox(name).room()
 
     def made(self, name: str, operations: list[Operation]) -> None:
-        """Operations of our own: keep them durably, then send them."""
+        """Store our own operations durably, then send them."""
         hashes = [operation.hash() for operation in operations]
         if self._file is not None:
             self._file.append([(name, operation) for operation in operations], hashes)
@@ -273,7 +273,7 @@ class Documents:
         return Voters(record.epoch, scope_of(self._hooks.genesis, record), keys)
 
     def _restore(self, waiting: frozenset[bytes]) -> None:
-        """Put what was not safe when the file was closed back into the outboxes."""
+        """Refill the outboxes with the operations that were unconfirmed at the last close."""
         for document in self.store:
             for name in document.graph.hashes:
                 operation = document.operation(name) if name in waiting else None
@@ -281,7 +281,7 @@ class Documents:
                     self.outbox(document.name).add(operation)
 
     async def _by_log(self, name: str, operations: list[Operation]) -> None:
-        """Through the log while it takes edits; by gossip when it does not."""
+        """Send edits through the log, or by gossip if the log does not accept them."""
         self._logging[name] += 1
         try:
             return await self._log_each(name, operations)
@@ -289,7 +289,7 @@ class Documents:
             self._logging[name] -= 1
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
-        for operation in operations:  # each by itself: one may be as large as an envelope
+        for operation in operations:  # send each separately: one operation can fill an envelope
             request = DocumentRequest(name, (encode_document(operation),))
             began_ms = self.now_ms()
             self.log_way.begun(began_ms)
@@ -394,7 +394,7 @@ class Documents:
             connection.send(frame)
 
     async def _run(self) -> None:
-        """Notice losses, claim again, and save what came from others."""
+        """Detect lost messages, request receipts again, and save received operations."""
         while True:
             await asyncio.sleep(TICK_S)
             self.exchanges.tick(self.now_ms())

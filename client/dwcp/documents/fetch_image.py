@@ -14,7 +14,7 @@ PART_S: Final = 5.0
 
 
 class ImageFetcher:
-    """One image at a time; `tell` says something to a source."""
+    """Downloads one image at a time. `tell` sends a message to a source."""
 
     def __init__(self, tell: Callable[[int, ImageAsk], None]) -> None:
         self._tell = tell
@@ -36,7 +36,7 @@ class ImageFetcher:
         return None
 
     def take(self, source: int, part: ImagePart) -> None:
-        """A part has come; what nobody waits for is dropped."""
+        """Handle a received part. Unexpected parts are dropped."""
         if self._now is None or self._now[0] != source or self._now[2].done():
             return
         _, fetching, whole = self._now
@@ -53,7 +53,7 @@ class ImageFetcher:
 
 
 async def _whole(fetching: ImageDownload, whole: asyncio.Future[bytes]) -> bytes:
-    """Wait for as long as parts come. Raises TimeoutError, WrongImage."""
+    """Wait as long as parts keep arriving. Raises TimeoutError, WrongImage."""
     while not whole.done():
         before = fetching.ask().offset
         await asyncio.wait((whole,), timeout=PART_S)

@@ -2,11 +2,11 @@
 
 SQLite in WAL mode with synchronous=FULL syncs every commit, and after a crash at any point holds
 exactly what was committed. Rows carry a CRC-32, which SQLite does not have: a damaged row is left
-out and counted, what builds on it is held, and anti-entropy brings both again.
+out and counted, operations that depend on it wait, and anti-entropy fetches both again.
 
-`waiting` is a client's outbox: operations that f+1 members have not signed for yet.
-A file belongs to one process at a time (a lock beside it): one key that writes from two copies of a
-document would look like a liar.
+`waiting` is a client's outbox: operations that f+1 members have not confirmed yet. A lock file
+allows only one process at a time: one key that writes from two copies of a document would look like
+a liar.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ CREATE TABLE IF NOT EXISTS waiting(hash BLOB PRIMARY KEY) WITHOUT ROWID;
 
 
 Marks = tuple[tuple[float, bytes], ...]
-"""Times (seconds since 1970), each with the operation that was the newest one here then."""
+"""Unix times in seconds, each with the newest local operation at that time."""
 
 
 class DocumentFileError(Exception):
-    """The file cannot be read, written or synced; what it holds beyond the last commit is lost."""
+    """The file cannot be read, written or synced. Changes after the last commit are lost."""
 
 
 class DocumentFileFull(DocumentFileError):  # noqa: N818 - a state that passes
@@ -57,7 +57,7 @@ class DocumentFileBusy(DocumentFileError):  # noqa: N818 - a state that passes
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """What a file held. `damaged` rows were left out; `waiting` is the outbox, by hash."""
+    """A file's contents. `damaged` rows were skipped. `waiting` is the outbox, by hash."""
 
     store: Store
     damaged: int
@@ -65,10 +65,10 @@ class Loaded:
 
 
 class DocumentFile:
-    """The file of one replica's documents. Any thread may write; one at a time does."""
+    """The file of one replica's documents. Any thread may write, and writes are serialized."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file, or make it. Raises DocumentFileError."""
+        """Open or create the file. Raises DocumentFileError."""
         self.path = path
         self._turn = threading.Lock()
         self._lock = _locked(path.with_name(path.name + ".lock"))
@@ -97,7 +97,7 @@ class DocumentFile:
     def _load_one(
         self, store: Store, rules: Rules, name: str, head: tuple[bytes | None, bytes, int] | None
     ) -> int:
-        """Put one document into the store; how many rows were damaged."""
+        """Load one document into the store. Returns the number of damaged rows."""
         image: bytes | None = None
         evicted: tuple[bytes, ...] = ()
         damaged = 0
@@ -128,8 +128,10 @@ class DocumentFile:
     def append(
         self, operations: Iterable[tuple[str, Operation]], waiting: Iterable[bytes] = ()
     ) -> None:
-        """Add operations by document; durable on return. Raises DocumentFileError, or (nothing
-        was written then) DocumentFileFull."""
+        """Add operations by document. They are durable on return.
+
+        Raises DocumentFileError. After DocumentFileFull, nothing was written.
+        """
         rows = []
         for name, operation in operations:
             data = msgspec.msgpack.encode(operation)
@@ -141,9 +143,9 @@ class DocumentFile:
     def replace(
         self, dump: Dump, waiting: Iterable[bytes] = (), gone: Iterable[bytes] = ()
     ) -> None:
-        """Put a document in place of its rows: after it was collected, or evicted from.
+        """Replace a document's rows, after garbage collection or an author's eviction.
 
-        The outbox loses those that are gone, and has these too.
+        Deleted operations are removed from the outbox, and the given ones are added.
         """
         evicted = msgspec.msgpack.encode(dump.evicted)
         crc = zlib.crc32((dump.image or b"") + evicted)
@@ -162,7 +164,7 @@ class DocumentFile:
                 )
 
     def ages(self) -> dict[str, Marks]:
-        """What `keep_ages` has kept; a damaged row is left out. Raises DocumentFileError."""
+        """Load what `keep_ages` stored, skipping damaged rows. Raises DocumentFileError."""
         with _faults(self.path):
             rows = self._db.execute("SELECT name, marks, crc FROM ages").fetchall()
             return {
@@ -172,14 +174,14 @@ class DocumentFile:
             }
 
     def keep_ages(self, name: str, marks: Marks) -> None:
-        """Remember since when a document's operations have been here, until it is replaced."""
+        """Store when a document's operations arrived, until the document is replaced."""
         data = msgspec.msgpack.encode(marks)
         with self._transaction() as db:
             row = (name, data, zlib.crc32(data))
             db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
 
     def safe(self, hashes: Iterable[bytes]) -> None:
-        """These need not be sent again: f+1 members hold them."""
+        """Remove operations from the outbox, because f+1 members have stored them."""
         with self._transaction() as db:
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in hashes])
 

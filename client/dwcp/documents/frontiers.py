@@ -24,7 +24,7 @@ class Owner(Protocol):
         ...
 
     def outbox(self, name: str) -> Outbox:
-        """What waits for receipts."""
+        """The operations that wait for receipts."""
         ...
 
     def reached(self) -> list[int]:

@@ -23,7 +23,7 @@ ANSWER_S: Final = 5.0
 async def told(hooks: Hooks, document: str, via: Collection[str] | None) -> dict[str, Any]:
     """Open conflicts, history and strategy statistics of one document.
 
-    The first member that answers is taken. Raises TimedOut when none does.
+    Uses the first member that answers. Raises TimedOut if none does.
     """
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     token = sign_read_token(hooks.genesis.hash(), document, expires_ms, hooks.signer)

@@ -1,4 +1,4 @@
-"""What a client's documents need of the client that they belong to."""
+"""The callbacks through which documents use their client."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from dwcp.wire.strategies import DocumentSettings
 
 
 class AskSettings(Protocol):
-    """Asks what is agreed for documents. Raises DWCPError."""
+    """Fetches the agreed document settings. Raises DWCPError."""
 
     def __call__(self, *, timeout_ms: int | None = None) -> Awaitable[DocumentSettings]:
-        """The settings that hold."""
+        """The current settings."""
         ...
 
 
@@ -39,9 +39,9 @@ class AskFrontier(Protocol):
 class Hooks:
     """What documents need from the client.
 
-    `heard_of`: a member spoke of an epoch that may be new. `through_log`: have this executed by
-    the log; raises DWCPError when that was not confirmed in time. `settings` and `frontier`: what
-    is agreed.
+    `heard_of` reports that a member mentioned a possibly new epoch. `through_log` executes a
+    request through the log, and raises DWCPError if it is not confirmed in time. `settings` and
+    `frontier` fetch the agreed values.
     """
 
     genesis: EpochRecord

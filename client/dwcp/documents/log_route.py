@@ -16,7 +16,7 @@ DEADLINE_MS_MAX: Final = 1_000
 TIMES: Final = 4
 """The deadline, as a multiple of the log's usual latency."""
 SHARE: Final = 8
-"""The newest time counts an eighth, as TCP's round trips do (RFC 6298)."""
+"""The newest sample has a weight of 1/8, as in TCP's round-trip estimate (RFC 6298)."""
 AGAIN_MS_MIN: Final = 1_000
 AGAIN_MS_MAX: Final = 30_000
 
@@ -35,22 +35,22 @@ class LogWay:
         return round(min(DEADLINE_MS_MAX, max(DEADLINE_MS_MIN, TIMES * self.usual_ms)))
 
     def is_open(self, now_ms: int) -> bool:
-        """True when the log is to be tried. After a miss one edit at a time tries it."""
+        """True if the log should be tried. After a timeout, only one edit at a time tries it."""
         return now_ms >= self._closed_until_ms
 
     def begun(self, now_ms: int) -> None:
-        """An edit goes into the log; while it is in trouble, no other one goes beside it."""
+        """An edit was sent to the log. While the log is failing, this blocks other attempts."""
         if self.missed_in_a_row:
             self._closed_until_ms = now_ms + self.deadline_ms
 
     def confirmed(self, took_ms: int) -> None:
-        """The log took an edit."""
+        """The log confirmed an edit."""
         self.usual_ms += (took_ms - self.usual_ms) / SHARE
         self.missed_in_a_row = 0
         self._closed_until_ms = 0
 
     def missed(self, now_ms: int) -> None:
-        """The log did not take an edit in time: leave it alone for a while."""
+        """The log did not confirm an edit in time: back off."""
         pause_ms = min(AGAIN_MS_MAX, AGAIN_MS_MIN << min(self.missed_in_a_row, 5))
         self.missed_in_a_row += 1
         self._closed_until_ms = now_ms + pause_ms

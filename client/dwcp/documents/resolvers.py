@@ -2,7 +2,7 @@
 
 An installed distribution offers a function under the entry point group `dwcp.resolvers`; its name
 there is the strategy's name. A CEL expression sees `values`, the concurrent values in the
-document's order, and gives the one to show. Either way the result is a view: it is never stored,
+document's order, and returns the one to show. Either way the result is a view: it is never stored,
 and replicas need not agree on it.
 """
 
@@ -20,7 +20,7 @@ GROUP: Final = "dwcp.resolvers"
 STEPS_MAX: Final = 2_000
 EXPRESSION_BYTES_MAX: Final = 4096
 ITEMS_PER_STEP: Final = 1_024
-"""Items (characters, values in lists and maps, at any depth) that one more step is taken for."""
+"""This many items (characters, or values in lists and maps at any depth) cost one more step."""
 
 
 class ResolverError(ValueError):
@@ -48,9 +48,9 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
     """A resolver from a CEL expression; more than `steps_max` evaluation steps are a failure.
 
     A step is one visit of a node of the expression, and one more for each ITEMS_PER_STEP items of
-    what it gives, so that the bound is the same on every machine, and doubling again and again what
-    was doubled ends soon.
-    Needs the package `cel-python`. Raises ResolverError when it is missing, or for bad syntax.
+    its result. The limit is therefore the same on every machine, and stops exponential growth
+    early. Needs the package `cel-python`. Raises ResolverError when it is missing, or for bad
+    syntax.
     """
     try:
         import celpy
@@ -98,7 +98,7 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
 
 
 class _Steps:
-    """What one evaluation may still do. Raises _StepsExceeded."""
+    """The remaining steps of one evaluation. Raises _StepsExceeded."""
 
     def __init__(self, left: int) -> None:
         self.left = left
@@ -125,4 +125,4 @@ class _Steps:
 
 
 class _StepsExceeded(BaseException):
-    """Not an Exception: CEL's own error handling must not take it for a value that failed."""
+    """Not an Exception, so that CEL's error handling does not turn it into an error value."""

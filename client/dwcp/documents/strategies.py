@@ -1,7 +1,7 @@
 """Builds the local conflict strategies from the agreed rules.
 
-A resolver that is not installed here, or an expression that does not compile, is no reason to show
-nothing: such a conflict shows its last writer and counts as failed, with the reason in `problems`.
+If a resolver is not installed here, or an expression does not compile, the conflict shows the last
+write and counts as failed. The reason is in `problems`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _SIMPLE: Mapping[str, Callable[[], Strategy]] = {
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """Strategies by place, and what was wrong with some rules, as sentences."""
+    """Strategies by document and path, and an error message for each unusable rule."""
 
     strategies: Strategies
     problems: list[str] = field(default_factory=list)
@@ -91,9 +91,9 @@ def _custom(rule: StrategyRule, problems: list[str]) -> Strategy:
 
 
 class Followed:
-    """The agreed strategies, as a client learned them last.
+    """The agreed strategies that a client fetched last.
 
-    `on` False: this client chooses its `resolutions.strategies` itself.
+    If `on` is False, the client sets `resolutions.strategies` itself.
     """
 
     def __init__(self, resolutions: Resolutions, hooks: Hooks) -> None:

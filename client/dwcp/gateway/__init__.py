@@ -1,18 +1,18 @@
 """etcd's v3 API, JSON and gRPC, over a verifying client: `dwcp gateway`.
 
-A gateway holds a client identity, sends what its users ask for to the replicas, and answers what
-enough of them have signed alike. Its users need no keys: whoever reaches it acts as that
-client. It belongs next to them, on a loopback or in their pod.
+A gateway has a client identity. It sends its users' requests to the replicas, and returns an answer
+once enough replicas have signed the same one. Users need no keys: anyone who can reach the gateway
+acts as that client. Bind it to localhost or run it as a sidecar.
 
 | module | what it does |
 |---|---|
-| `proto` | etcd's messages, and what the protobuf compiler makes of them |
+| `proto` | etcd's messages, and the code generated from them |
 | `json_mapping` | etcd's JSON to protobuf messages and back |
 | `messages` | etcd's messages to operations and back |
 | `backend` | requests to the cluster, as one of its clients |
 | `backends` | which client a caller acts as |
 | `keys`, `watches`, `locks`, `auth`, `maintenance` | etcd's services |
-| `batches` | takes the waiting requests of a stream together |
+| `batches` | batches the waiting requests of a stream |
 | `snapshot`, `bolt` | a snapshot that etcd can restore |
 | `services` | which function answers which method, and under which path |
 | `rpc`, `server` | gRPC; HTTP with its limits, errors, health and metrics |

@@ -1,7 +1,7 @@
-"""The accounts in the cluster: followed by every gateway, and changed by any.
+"""Stores the accounts in the cluster. Every gateway watches them and can change them.
 
-They lie under a key that gateways hide, like all that begin with 16 bytes of 255. Those are the
-last of all keys, so that hiding them only shortens an interval.
+Gateways hide their key, like all keys that start with 16 bytes of 255. These keys sort last, so
+hiding them only shortens an interval.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dwcp.wire.operations import (
 )
 
 HIDDEN: Final = b"\xff" * 16
-"""From this key on, etcd's clients see nothing."""
+"""This key and all later ones are hidden from etcd's clients."""
 KEY: Final = HIDDEN + b"dwcp/accounts"
 RETRY_S: Final = 0.5
 TRIES: Final = 20
@@ -39,18 +39,18 @@ _log = logging.getLogger(__name__)
 
 
 class AccountStore:
-    """What the cluster's accounts are now. `run` follows them until it is cancelled."""
+    """The cluster's current accounts. `run` keeps them up to date until it is cancelled."""
 
     def __init__(self, client: Client, timeout_ms: int, secret: bytes) -> None:
         self._client = client
         self._timeout_ms = timeout_ms
         self._known = asyncio.Event()
         self.accounts = Accounts()
-        """As they were seen last."""
+        """The latest known accounts."""
         self.tokens = Tokens(self._stored, secret)
 
     async def known(self) -> None:
-        """Wait until they have been read. Raises errors.TimedOut."""
+        """Wait until the accounts have been read. Raises errors.TimedOut."""
         if self._known.is_set():
             return
         try:
@@ -67,14 +67,14 @@ class AccountStore:
             except errors.Compacted:
                 continue
             except errors.Refused:
-                # the gateway's client may not read them: for this gateway there are none
+                # the gateway's client may not read the accounts, so this gateway has none
                 self._take(None)
             except errors.DWCPError as error:
                 _log.info("the cluster's users can't be read now: %s", error)
             await asyncio.sleep(RETRY_S)
 
     def user_of(self, token: str, common_name: str) -> str:
-        """Who a caller is, by its token, else by its certificate. Raises errors.Refused."""
+        """Identify a caller by its token, or else its certificate. Raises errors.Refused."""
         if token:
             return self.tokens.holder(token)
         if common_name not in self.accounts.users:
@@ -82,7 +82,7 @@ class AccountStore:
         return common_name
 
     async def change(self, change: Change) -> int:
-        """Apply a change to the newest accounts; a revision. Raises errors.DWCPError."""
+        """Change the newest accounts, and return the revision. Raises errors.DWCPError."""
         for _ in range(TRIES):
             found = await self._client.range(KEY, timeout_ms=self._timeout_ms)
             before = found.kvs[0] if found.kvs else None
@@ -112,7 +112,7 @@ class AccountStore:
 
     def _take(self, kv: KeyValue | None) -> None:
         found = Accounts() if kv is None else msgspec.json.decode(kv.value, type=Accounts)
-        if kv is None or found.revision >= self.accounts.revision:  # never back to an older one
+        if kv is None or found.revision >= self.accounts.revision:  # ignore older versions
             self.accounts = found
         self._known.set()
 
@@ -121,7 +121,7 @@ class AccountStore:
 async def open_accounts(
     client: Client, timeout_ms: int, secret: bytes
 ) -> AsyncIterator[AccountStore]:
-    """The accounts of a client's cluster, followed until the end; `secret` signs tokens."""
+    """Watch the cluster's accounts until the block ends. `secret` signs tokens."""
     store = AccountStore(client, timeout_ms, secret)
     following = asyncio.create_task(store.run())
     try:

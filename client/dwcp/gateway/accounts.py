@@ -1,7 +1,7 @@
-"""Users and roles made through etcd's API: what they are, and what each may do.
+"""Users, roles and permissions that are managed through etcd's API.
 
-They are one value in the cluster, so that all gateways agree. A change reads the value, makes a new
-one, and writes it if nobody else has meanwhile. Names, rules and errors are etcd's.
+They are stored as one value in the cluster, so that all gateways agree. Changes use
+compare-and-swap. Names, rules and errors are the same as in etcd.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dwcp.wire.operations import (
 
 ROOT: Final = "root"
 END: Final = b"\0"
-"""As the end of an interval: all keys from its start on."""
+"""The range end that means all keys from the start key on."""
 
 
 class Permission(Struct, frozen=True):
@@ -36,7 +36,7 @@ class Permission(Struct, frozen=True):
 
 
 class User(Struct, frozen=True):
-    """A user. `password` is a hash (passwords.py); without one a certificate shows who it is."""
+    """A user. `password` is a hash (passwords.py). A user without one needs a certificate."""
 
     password: str = ""
     roles: tuple[str, ...] = ()
@@ -56,7 +56,7 @@ class Accounts(Struct, frozen=True):
     # --- users -----------------------------------------------------------------------------------
 
     def user(self, name: str) -> User:
-        """A user that is there."""
+        """Return an existing user."""
         return self.users[name] if name in self.users else refuse("user name not found")
 
     def add_user(self, name: str, password: str) -> Accounts:
@@ -72,21 +72,21 @@ class Accounts(Struct, frozen=True):
         return self._with_user(name, replace(self.user(name), password=password))
 
     def delete_user(self, name: str) -> Accounts:
-        """Delete a user; root stays while authentication is enabled."""
+        """Delete a user. Root cannot be deleted while authentication is enabled."""
         if self.enabled and name == ROOT:
             refuse("invalid auth management", errors.INVALID_ARGUMENT)
         self.user(name)
         return self._changed(users={n: user for n, user in self.users.items() if n != name})
 
     def grant_role(self, name: str, role: str) -> Accounts:
-        """Give a user a role, which is there, unless it is root."""
+        """Grant a role to a user. The role must exist, unless it is root."""
         user = self.user(name)
         if role != ROOT:
             self.role(role)
         return self._with_user(name, replace(user, roles=tuple(sorted({*user.roles, role}))))
 
     def revoke_role(self, name: str, role: str) -> Accounts:
-        """Take a role from a user that has it."""
+        """Revoke a role that the user has."""
         if self.enabled and (name, role) == (ROOT, ROOT):
             refuse("invalid auth management", errors.INVALID_ARGUMENT)
         user = self.user(name)
@@ -97,7 +97,7 @@ class Accounts(Struct, frozen=True):
     # --- roles -----------------------------------------------------------------------------------
 
     def role(self, name: str) -> tuple[Permission, ...]:
-        """The permissions of a role that is there."""
+        """Return the permissions of an existing role."""
         return self.roles[name] if name in self.roles else refuse("role name not found")
 
     def add_role(self, name: str) -> Accounts:
@@ -109,7 +109,7 @@ class Accounts(Struct, frozen=True):
         return self._with_role(name, ())
 
     def delete_role(self, name: str) -> Accounts:
-        """Delete a role, and take it from its users."""
+        """Delete a role, and revoke it from its users."""
         if self.enabled and name == ROOT:
             refuse("invalid auth management", errors.INVALID_ARGUMENT)
         self.role(name)
@@ -118,7 +118,7 @@ class Accounts(Struct, frozen=True):
         return self._changed(users=users, roles=roles)
 
     def grant(self, role: str, permission: Permission) -> Accounts:
-        """Add a permission, in place of the one for the same interval."""
+        """Add a permission. It replaces any permission for the same interval."""
         where = permission.key, permission.range_end
         others = (one for one in self.role(role) if (one.key, one.range_end) != where)
         permissions = sorted([*others, permission], key=lambda one: (one.key, one.range_end))
@@ -135,7 +135,7 @@ class Accounts(Struct, frozen=True):
     # --- authentication --------------------------------------------------------------------------
 
     def enable(self) -> Accounts:
-        """Ask everybody who they are. Somebody must be able to undo it: the user root."""
+        """Enable authentication. Requires the user root, who can disable it again."""
         if ROOT not in self.users:
             refuse("root user does not exist")
         if ROOT not in self.users[ROOT].roles:
@@ -143,7 +143,7 @@ class Accounts(Struct, frozen=True):
         return self if self.enabled else self._changed(enabled=True)
 
     def disable(self) -> Accounts:
-        """Ask nobody any more."""
+        """Disable authentication."""
         return self._changed(enabled=False) if self.enabled else self
 
     def is_root(self, name: str) -> bool:
@@ -151,7 +151,7 @@ class Accounts(Struct, frozen=True):
         return name in self.users and ROOT in self.users[name].roles
 
     def check(self, name: str, operation: Operation) -> None:
-        """Refuse what a user may not do with keys."""
+        """Refuse a key operation for which the user has no permission."""
         if self.is_root(name):
             return
         roles = self.users[name].roles if name in self.users else ()
@@ -177,7 +177,7 @@ Change: TypeAlias = Callable[[Accounts], Accounts]
 
 
 def refuse(text: str, code: int = errors.FAILED_PRECONDITION) -> NoReturn:
-    """Raise what etcd answers."""
+    """Raise an error with etcd's code and text."""
     raise errors.Refused(code, f"etcdserver: {text}")
 
 
@@ -206,7 +206,7 @@ def _touched(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
 
 
 def _covered(key: bytes, range_end: bytes, permissions: Iterable[Permission]) -> bool:
-    """Whether permissions, together, hold for a key or for a whole interval."""
+    """True if the permissions together cover a key or a whole interval."""
     reached = key
     for one in sorted(permissions, key=lambda one: one.key):
         end = one.range_end or one.key + b"\0"

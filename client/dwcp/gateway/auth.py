@@ -1,4 +1,4 @@
-"""etcd's Auth service: users, roles and whether they count, for all gateways of a cluster.
+"""etcd's Auth service. All gateways of a cluster share users, roles and the enabled flag.
 
 A gateway that was started with a file of users (`--users`) answers from that file instead
 (file_users.py).
@@ -134,7 +134,7 @@ async def user_revoke(
 
 
 async def _password(store: AccountStore, password: str, hashed: str) -> str:
-    """What to store. Some clients hash a password themselves, for etcd in bcrypt's form."""
+    """The hash to store. Some etcd clients send a bcrypt hash instead of the password."""
     if not hashed:
         return await store.tokens.hash(password)
     try:

@@ -60,14 +60,14 @@ _FOR_ROOT: Final = frozenset(
 
 
 class Caller(Struct, frozen=True):
-    """What a caller shows: a token, and the common name of its certificate; empty without."""
+    """A caller's credentials: its token and its certificate's common name. Empty if missing."""
 
     token: str = ""
     common_name: str = ""
 
 
 def common_name_of(transport: asyncio.BaseTransport | None) -> str:
-    """The common name of the certificate that a caller has shown; empty without one."""
+    """The common name of the caller's certificate, or "" if it has none."""
     shown = None if transport is None else transport.get_extra_info("peercert")
     fields = (field for part in (shown or {}).get("subject", ()) for field in part)
     return next((value for key, value in fields if key == "commonName"), "")
@@ -103,7 +103,7 @@ class Backends:
         return self.own.acting_as(user)
 
     def tell(self, address: str) -> None:
-        """Where clients reach the gateway, as a URL."""
+        """Set the URL at which clients reach the gateway."""
         for backend in {self.own, *self._others.values()}:
             backend.address = address
 
@@ -111,7 +111,7 @@ class Backends:
 async def open_backends(
     stack: AsyncExitStack, data_dir: Path, timeout_ms: int, users: Path | None
 ) -> Backends:
-    """Clients that run until `stack` ends: the directory's own, and for users all that it holds.
+    """Run the directory's default client until `stack` ends; with users, all its clients.
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
@@ -132,7 +132,7 @@ async def open_backends(
             client = Client.from_directory(
                 data_dir, documents=False, key_file=f"{CLIENTS}/{file.name}"
             )
-        except errors.BadCluster as error:  # it was revoked: nobody can act as it
+        except errors.BadCluster as error:  # the client was revoked, so nobody can act as it
             _log.warning("%s is of no use: %s", file, error)
             continue
         clients[file.stem] = await stack.enter_async_context(client)
@@ -143,6 +143,6 @@ async def open_backends(
 
 
 def token_secret(client: Client, signer: Ed25519Signer) -> bytes:
-    """Signs tokens: the same for all gateways that hold this key, and for nobody else."""
+    """The secret that signs tokens. Only gateways with the same client key share it."""
     message = Scope(client.genesis.hash(), ZERO_HASH).signing_bytes("gateway-tokens", b"")
     return digest("gateway-tokens", signer.sign(message))

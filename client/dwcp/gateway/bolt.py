@@ -1,8 +1,8 @@
-"""A bbolt database, written once from sorted pairs: what etcd keeps its keys in.
+"""Writes a bbolt database, etcd's storage format, from sorted key-value pairs.
 
 A file of pages of 4096 bytes: two metas, an empty free list, and a B+ tree for each bucket, whose
-roots stand in one leaf. A leaf that holds a large value runs on over the pages after it. Numbers
-are little-endian. (bbolt's page.go, bucket.go and meta.go, format version 2.)
+roots are stored in one leaf. A leaf that holds a large value overflows into the following pages.
+Numbers are little-endian. (bbolt's page.go, bucket.go and meta.go, format version 2.)
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Pair = tuple[bytes, bytes]
 
 
 def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair]]]) -> None:
-    """Write buckets, sorted by name, each with its pairs, sorted by key and without repetition."""
+    """Write the buckets. They must be sorted by name, and their keys sorted and unique."""
     tree = _Writer(file)
     roots = [
         (name, _BUCKET_BODY.pack(tree.write_tree(pairs, flags=0), 0)) for name, pairs in buckets
@@ -38,7 +38,7 @@ def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair
 
 
 class _Writer:
-    """Pages in order; the first three are left for the end."""
+    """Writes pages in order. The first three are written last."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -46,7 +46,7 @@ class _Writer:
         file.seek(self._next * PAGE_BYTES)
 
     def write_tree(self, pairs: Iterable[Pair], flags: int) -> int:
-        """A B+ tree; the page of its root."""
+        """Write a B+ tree, and return its root page."""
         level: list[tuple[bytes, int]] = []
         leaf: list[Pair] = []
         used = _HEADER.size
@@ -77,13 +77,13 @@ class _Writer:
             self._file.write(meta.ljust(PAGE_BYTES, b"\0"))
 
     def _branches(self, below: list[tuple[bytes, int]]) -> list[tuple[bytes, int]]:
-        """The level above: as few pages as hold it."""
+        """Write the parent level, in as few pages as possible."""
         level: list[tuple[bytes, int]] = []
         part: list[tuple[bytes, int]] = []
         used = _HEADER.size
         for key, page in below:
             size = _ELEMENT_BYTES + len(key)
-            # a branch of one child would never end
+            # with one child per branch, the tree would grow forever
             if len(part) > 1 and used + size > PAGE_BYTES:
                 level.append((part[0][0], self._branch(part)))
                 part, used = [], _HEADER.size

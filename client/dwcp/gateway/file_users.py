@@ -1,8 +1,9 @@
-"""Users and roles as a gateway with a file of users shows them to etcd's clients.
+"""Presents the gateway's user file to etcd's clients as users and roles.
 
-A user acts as one of the cluster's clients, and that client is its role, with what it may do. An
-administrator has the role `root` too. Granting and revoking permissions changes the client's access
-in the cluster. Users are defined in the file, clients in the cluster's manifest.
+A user acts as one of the cluster's clients. That client is the user's role, and its rights are the
+role's permissions. An administrator has the role `root` too. Granting and revoking permissions
+changes the client's access in the cluster. Users are defined in the file, clients in the cluster's
+manifest.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ async def users(backend: Backend, _m: pb.AuthUserListRequest) -> pb.AuthUserList
 
 
 async def roles(backend: Backend, _m: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-    """Auth.RoleList: the clients' own, and root."""
+    """Auth.RoleList: one role for each client, and root."""
     names = [client.name for client in backend.client.record.clients]
     return pb.AuthRoleListResponse(header=backend.header(backend.newest), roles=[*names, ROOT])
 
@@ -69,7 +70,7 @@ async def role(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResp
 async def grant(
     backend: Backend, m: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
-    """Auth.RoleGrantPermission: in place of what was granted for the same interval."""
+    """Auth.RoleGrantPermission: replaces any permission for the same interval."""
     kind = m.perm.permType
     made = Grant(
         m.perm.key,
@@ -89,7 +90,7 @@ async def grant(
 async def revoke(
     backend: Backend, m: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
-    """Auth.RoleRevokePermission: of exactly this interval."""
+    """Auth.RoleRevokePermission: the interval must match exactly."""
     key = _key(backend, m.role, NO_ROLE)
     _, access = await _access(backend, key)
     grants = () if access is None else access.grants

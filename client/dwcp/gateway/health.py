@@ -1,10 +1,10 @@
-"""Whether a gateway can serve, for its users and for whoever keeps it running.
+"""The gateway's health checks and metrics endpoint.
 
-    GET /livez    it runs: 200
+    GET /livez    the process runs: 200
     GET /readyz   a read is answered by enough replicas: 200, else 503 with the reason
-    GET /metrics  what it counts
+    GET /metrics  Prometheus metrics
 
-The probes have a port of their own, in plain HTTP: a kubelet shows no certificate.
+The probes have their own plain HTTP port, because a kubelet has no client certificate.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ HEALTH_TIMEOUT_MS: Final = 3000
 
 
 async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
-    """Why a read is not answered; None when it is. A serializable one skips the log.
+    """Try a read. Returns why it failed, or None. A serializable read skips the log.
 
-    A refused one is answered too: the gateway's client may not read that key.
+    A refusal counts as success: the gateway's client may lack permission for that key.
     """
     try:
         await backend.client.range(
@@ -40,14 +40,14 @@ async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
 
 
 def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
-    """What Prometheus scrapes."""
+    """Serve the metrics for Prometheus."""
     metrics.look(backend.client)
     text = generate_latest(metrics.registry)
     return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
 
 def probes_runner(backend: Backend, metrics: GatewayMetrics) -> web.AppRunner:
-    """What aiohttp runs for the probes."""
+    """The aiohttp runner for the probes."""
 
     async def livez(_request: web.Request) -> web.Response:
         return web.Response(text="ok\n")

@@ -1,12 +1,12 @@
 """The server's side of an HTTP/2 connection, as much of it as gRPC needs (RFC 9113).
 
 A connection carries many streams at once; each is one call. A stream's request arrives as a header
-block and data, its answer leaves as headers, data and trailers. Both sides limit how much data
-the other may send before it is told to go on (flow control): for each stream, and for all together.
+block and data, its answer leaves as headers, data and trailers. Both sides limit how much data the
+other may send before the next window update (flow control), per stream and per connection.
 
-Why the frames are read here: grpcio can't take over an accepted connection, so it can't share a
+We parse frames ourselves because grpcio can't take over an accepted connection, so it can't share a
 port; `h2` needs several times the processor time for a call; and `zttp` closes a connection after
-4,096 calls. The compression of headers (HPACK) is the `hpack` library's.
+4,096 calls. The `hpack` library compresses headers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final, cast
 import hpack
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""What a client sends first."""
+"""The first bytes that a client sends."""
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
     0,
@@ -38,17 +38,17 @@ NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, FRAME_SIZE_ERROR = 0, 1, 3, 6
 REFUSED_STREAM, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 9, 11
 
 FRAME_BYTES_MAX: Final = 16_384
-"""The payload of a frame, in both directions: what every client accepts."""
+"""The maximum payload of a frame, in both directions. Every client accepts this size."""
 HEADERS_BYTES_MAX: Final = 65_536
 STREAMS_MAX: Final = 65_536
-"""Of one connection, at once. etcd has no limit, and some clients use a stream for each watch."""
+"""Concurrent streams per connection. etcd has no limit, and some clients use one per watch."""
 STREAM_WINDOW: Final = 4 * 1024 * 1024
 """Bytes that a client may send on a stream before we read them: more than the largest request."""
 CONNECTION_WINDOW: Final = 32 * 1024 * 1024
 DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
-"""Of one stream: `Stream.room` waits while there is more."""
+"""`Stream.room` waits while a stream has more unsent bytes than this."""
 _CACHED_BLOCKS_MAX: Final = 64
 
 _FRAME: Final = struct.Struct(">HBBBL")
@@ -59,7 +59,7 @@ _SETTINGS_STREAMS, _SETTINGS_WINDOW, _SETTINGS_HEADERS = 3, 4, 6
 
 
 class Http2Error(Exception):
-    """The client broke the protocol; `code` is what it is told."""
+    """The client violated the protocol. `code` is the error code to send to it."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -67,7 +67,7 @@ class Http2Error(Exception):
 
 
 def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"") -> bytes:
-    """A whole frame."""
+    """Encode a frame."""
     size = len(payload)
     return _FRAME.pack(size >> 8, size & 255, kind, flags, number) + payload
 
@@ -94,7 +94,7 @@ def _length(size: int) -> bytes:
 
 
 class Stream:
-    """One call: what has arrived of its request, and what waits of its answer."""
+    """One call: the received part of its request, and the unsent part of its answer."""
 
     __slots__ = (
         "_more",
@@ -130,7 +130,7 @@ class Stream:
         """Called once when the request is complete, or has more than `ready_bytes`."""
         self.ready_bytes = STREAM_WINDOW
         self.task: asyncio.Task[None] | None = None
-        """Cancelled when the client gives up."""
+        """Cancelled when the client cancels the call."""
         self.window = connection.stream_window
         self.unsent: deque[memoryview] = deque()
         self.unsent_bytes = 0
@@ -149,7 +149,7 @@ class Stream:
         await self._more
 
     def take(self, count: int) -> bytes:
-        """Remove the first bytes of the body, and let the client send as many again."""
+        """Remove the first bytes of the body, and extend the client's window by as many."""
         found = bytes(self.body[:count])
         del self.body[:count]
         self._taken += count
@@ -159,19 +159,19 @@ class Stream:
         return found
 
     async def room(self) -> None:
-        """Wait while the client is slow to take what was sent."""
+        """Wait while too much data is queued for the client."""
         while self.unsent_bytes > UNSENT_BYTES_MAX or self.connection.full:
             self._roomy = asyncio.get_running_loop().create_future()
             await self._roomy
 
     def woken(self) -> None:
-        """Let `more` and `room` look again."""
+        """Wake up `more` and `room`."""
         for waiting in (self._more, self._roomy):
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
 
     def arrived(self, data: bytes, *, ended: bool) -> None:
-        """Take over what the client sent."""
+        """Buffer data from the client."""
         self.body += data
         self.ended = ended
         if self.on_ready is not None:
@@ -194,13 +194,13 @@ class Connection(asyncio.Protocol):
         self._decoder = hpack.Decoder(max_header_list_size=HEADERS_BYTES_MAX)
         self._blocks: dict[bytes, dict[bytes, bytes]] = {}
         self._open: tuple[int, int, bytearray] | None = None
-        """A header block whose next part has to follow at once: stream, flags, what is there."""
+        """An incomplete header block, which the next frame must continue: stream, flags, data."""
         self._window = DEFAULT_WINDOW
         self.stream_window = DEFAULT_WINDOW
         self._received = 0
         self._out: list[bytes] = []
         self.full = False
-        """The client doesn't read as fast as it is answered."""
+        """The client reads more slowly than we write."""
         self.transport: asyncio.Transport
         self._loop = asyncio.get_running_loop()
 
@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send our settings."""
-        self.transport = cast("asyncio.Transport", transport)  # uvloop's is none by its class
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
         self.transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
         settings = (
             (_SETTINGS_STREAMS, STREAMS_MAX),
@@ -219,7 +219,7 @@ class Connection(asyncio.Protocol):
         self.allow(0, CONNECTION_WINDOW - DEFAULT_WINDOW)
 
     def data_received(self, data: bytes) -> None:
-        """Act on every frame that is complete. Whoever chose this protocol took the preface off."""
+        """Handle every complete frame. The caller has already removed the preface."""
         if self._rest:
             data = self._rest + data
         at, end = 0, len(data)
@@ -243,36 +243,36 @@ class Connection(asyncio.Protocol):
             self._received = 0
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 the protocol's name
-        """Nobody waits for the answers any more."""
+        """Cancel all calls."""
         self._closing = True
         for stream in list(self._streams.values()):
             self._forget(stream)
 
     def pause_writing(self) -> None:
-        """Take nothing more from a client that doesn't read: its pings want answers too."""
+        """Stop reading from a client that doesn't read: even its pings need answers."""
         self.full = True
         self.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """It has read."""
+        """Resume, because the client is reading again."""
         self.full = False
         self.transport.resume_reading()
         for stream in self._streams.values():
             stream.woken()
 
-    # --- what servers do with it -----------------------------------------------------------------
+    # --- the servers' interface ------------------------------------------------------------------
 
     def tasks(self) -> list[asyncio.Task[None]]:
-        """What still works on an answer."""
+        """The tasks that are still working on an answer."""
         return [stream.task for stream in self._streams.values() if stream.task is not None]
 
     def retire(self) -> None:
-        """Take no new streams; the client opens another connection for them."""
+        """Accept no new streams. The client opens another connection for them."""
         self._closing = True
         self._send(frame(GOAWAY, 0, 0, _NUMBER.pack(self._last) + _NUMBER.pack(NO_ERROR)))
 
     def close(self, code: int = NO_ERROR, reason: str = "") -> None:
-        """End the connection and everything on it."""
+        """Close the connection and all its streams."""
         if not self.transport.is_closing():
             last = _NUMBER.pack(self._last) + _NUMBER.pack(code)
             self._send(frame(GOAWAY, 0, 0, last + reason.encode()))
@@ -280,11 +280,11 @@ class Connection(asyncio.Protocol):
             self.transport.close()
 
     def allow(self, number: int, count: int) -> None:
-        """Let the client send more on a stream, or (0) in all."""
+        """Extend the client's window for a stream, or for the connection (stream 0)."""
         self._send(frame(WINDOW_UPDATE, 0, number, _NUMBER.pack(count)))
 
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
-        """See Stream.answer. What the client's windows don't allow yet is sent later."""
+        """See Stream.answer. Data beyond the client's windows is sent later."""
         if stream.number not in self._streams:
             return
         stream.begun = True
@@ -333,7 +333,7 @@ class Connection(asyncio.Protocol):
             self._on_settings(payload)
         elif kind == GOAWAY:
             self._closing = True
-        # all others mean nothing to a server, and unknown ones are to be skipped
+        # other frame types are irrelevant to a server, and unknown ones must be ignored
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         self._received += len(payload)
@@ -341,7 +341,7 @@ class Connection(asyncio.Protocol):
         if stream is None:
             if number > self._last or number == 0:
                 raise Http2Error(PROTOCOL_ERROR, "data without a stream")
-            return  # of a call that was answered or given up meanwhile
+            return  # the call was already answered or cancelled
         if flags & PADDED:
             payload = _unpadded(payload)
         if stream.ended or len(stream.body) + len(payload) > STREAM_WINDOW:
@@ -391,8 +391,8 @@ class Connection(asyncio.Protocol):
     def _decoded(self, block: bytes) -> dict[bytes, bytes]:
         """A header block's fields.
 
-        Clients repeat the same few bytes for each call. A block of nothing but references
-        (each of its bytes above 127) means the same until another one changes the table.
+        Clients repeat the same few bytes for each call. A block that contains only table references
+        (all bytes above 127) keeps its meaning until another block changes the table.
         """
         found = self._blocks.get(block)
         if found is None:
@@ -438,7 +438,7 @@ class Connection(asyncio.Protocol):
             self._push(stream)
 
     def _push(self, stream: Stream) -> None:
-        """Send what the windows allow of what waits."""
+        """Send as much queued data as the windows allow."""
         while stream.unsent:
             count = min(self._window, stream.window, FRAME_BYTES_MAX)
             if count <= 0:
@@ -459,13 +459,13 @@ class Connection(asyncio.Protocol):
         stream.woken()
 
     def _finish(self, stream: Stream) -> None:
-        """The answer is complete. A client that still sends is told to stop (section 8.1)."""
+        """End an answered stream. Reset it if the client is still sending (section 8.1)."""
         del self._streams[stream.number]
         if not stream.ended:
             self._send(frame(RST_STREAM, 0, stream.number, _NUMBER.pack(NO_ERROR)))
 
     def _forget(self, stream: Stream) -> None:
-        """The client gave the call up."""
+        """The client cancelled the call."""
         self._streams.pop(stream.number, None)
         stream.unsent.clear()
         stream.unsent_bytes = 0
@@ -473,7 +473,7 @@ class Connection(asyncio.Protocol):
             stream.task.cancel()
 
     def _send(self, data: bytes) -> None:
-        """Everything from one turn of the loop leaves in one piece."""
+        """Queue data. All data from one iteration of the loop is sent in one write."""
         if not self._out:
             self._loop.call_soon(self._flush)
         self._out.append(data)

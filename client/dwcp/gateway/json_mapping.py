@@ -1,8 +1,8 @@
-"""etcd's JSON: protobuf's mapping, as etcd's gateway speaks it.
+"""Converts between protobuf messages and JSON, like etcd's JSON gateway.
 
-In: names in snake_case or lowerCamelCase; bytes in base64, with either alphabet, padded or not;
-64-bit numbers as strings or numbers; enums by name or number; what is unknown is skipped, null is
-the default. Out: snake_case, 64-bit numbers as strings, and nothing that has its default value.
+Input: names in snake_case or lowerCamelCase; bytes in base64, with either alphabet, padded or not;
+64-bit numbers as strings or numbers; enums by name or number; unknown fields are ignored, and null
+means the default. Output: snake_case, 64-bit numbers as strings, and no fields with default values.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)
 _decoder: Final = json.JSONDecoder()
 _UNFIT: Final = (json_format.ParseError, ValueError, TypeError, ArithmeticError, RecursionError)
-"""What protobuf raises for JSON that isn't the message."""
+"""The errors that protobuf raises for JSON that doesn't match the message."""
 
 
 class BadMessageError(Exception):
-    """The JSON is not what it should be; the message names the field."""
+    """The JSON is invalid. The error message names the field."""
 
     code = INVALID_ARGUMENT
 
 
 def decode_json(body: bytes) -> Json:
-    """A JSON object; an empty body is an empty one. Raises BadMessageError."""
+    """Decode a JSON object. An empty body means an empty object. Raises BadMessageError."""
     if not body.strip():
         return {}
     try:
@@ -44,7 +44,7 @@ def decode_json(body: bytes) -> Json:
 
 
 def decode_first(body: bytes) -> tuple[list[Json], bytes]:
-    """The JSON objects that a body begins with, and what is left: the next one may be incomplete.
+    """Decode the complete JSON objects at the start of a body. Also returns the remainder.
 
     Raises BadMessageError.
     """
@@ -82,5 +82,5 @@ def message_of(kind: type[_Message], found: Json) -> _Message:
 
 
 def json_of(message: Message) -> Json:
-    """The JSON of a message: what has its default value is left out."""
+    """Convert a message to JSON, omitting fields with default values."""
     return json_format.MessageToDict(message, preserving_proto_field_name=True)

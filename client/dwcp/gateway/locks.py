@@ -1,7 +1,7 @@
-"""etcd's Lock and Election services: whoever's key under a name is the oldest has it.
+"""etcd's Lock and Election services. The oldest key under a name holds the lock.
 
-A key is `name/lease`, so that it goes with its holder's lease. One who waits watches the youngest
-key that is older than its own, and looks again when that one is gone.
+A key is named `name/lease`, and is deleted with its holder's lease. A waiter watches the newest key
+that is older than its own, and checks again when that key is deleted.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
-"""Of the lease for a caller that brings none, as in etcd. Nobody renews it."""
+"""The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
 
 
 async def acquire(backend: Backend, m: lock.LockRequest) -> lock.LockResponse:
-    """Lock.Lock: waits until the lock is this lease's."""
+    """Lock.Lock: waits until this lease holds the lock."""
     key, _, revision = await _take(backend, m.name, m.lease or await _new_lease(backend), b"")
     return lock.LockResponse(header=backend.header(revision), key=key)
 
@@ -60,14 +60,14 @@ async def campaign(backend: Backend, m: election.CampaignRequest) -> election.Ca
 
 
 async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.ProclaimResponse:
-    """Election.Proclaim: a new value of the one who is elected."""
+    """Election.Proclaim: updates the leader's value."""
     put = PutRequest(m.leader.key, m.value, m.leader.lease)
     revision = await _if_leader(backend, m.leader, put)
     return election.ProclaimResponse(header=backend.header(revision))
 
 
 async def resign(backend: Backend, m: election.ResignRequest) -> election.ResignResponse:
-    """Election.Resign; of one who is not elected nothing is left to give up."""
+    """Election.Resign: deletes the candidate's key if it still exists."""
     gone = DeleteRangeRequest(m.leader.key)
     header, _ = await backend.ask(
         TxnRequest((_created(m.leader.key, m.leader.rev),), (gone,)), TxnResponse
@@ -76,7 +76,7 @@ async def resign(backend: Backend, m: election.ResignRequest) -> election.Resign
 
 
 async def leader(backend: Backend, m: election.LeaderRequest) -> election.LeaderResponse:
-    """Election.Leader: who is elected now."""
+    """Election.Leader: returns the current leader."""
     revision, found = await _oldest(backend, m.name)
     if found is None:
         raise errors.Refused(UNKNOWN, NO_LEADER)
@@ -86,7 +86,7 @@ async def leader(backend: Backend, m: election.LeaderRequest) -> election.Leader
 async def observe(
     backend: Backend, requests: AsyncIterator[election.LeaderRequest]
 ) -> AsyncGenerator[election.LeaderResponse, None]:
-    """Election.Observe: whoever is elected, and what they proclaim, as it changes."""
+    """Election.Observe: streams changes of the leader and its value."""
     async for m in requests:
         prefix = m.name + b"/"
         revision, shown = await _oldest(backend, m.name)
@@ -104,13 +104,13 @@ async def observe(
 
 
 async def _new_lease(backend: Backend) -> int:
-    """Callers are told apart by their leases: without one, all would hold the lock at once."""
+    """Create a lease. Leases identify callers: without one, all would hold the lock at once."""
     _, granted = await backend.ask(LeaseGrantRequest(SESSION_TTL_S, 0), LeaseGrantResponse)
     return granted.id
 
 
 async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tuple[bytes, int, int]:
-    """Wait until the lease's key is the oldest: key, its create revision, and a revision."""
+    """Wait until the lease's key is the oldest. Returns it, its create revision, a revision."""
     prefix = name + b"/"
     key = prefix + b"%x" % (lease % 2**64)
     asked = TxnRequest((_created(key, 0),), (PutRequest(key, value, lease),), (RangeRequest(key),))
@@ -134,7 +134,7 @@ async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tupl
                 break
             await _gone(backend, before, revision)
     except asyncio.CancelledError:
-        # whoever waited has left: its key must not hold the others up until its lease ends
+        # the caller has left: its key must not block the others until its lease expires
         await backend.ask(DeleteRangeRequest(key), DeleteRangeResponse)
         raise
     header, mine = await backend.ask(RangeRequest(key), RangeResponse)
@@ -144,7 +144,7 @@ async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tupl
 
 
 async def _before(backend: Backend, prefix: bytes, created: int) -> tuple[int, bytes | None]:
-    """The youngest key that is older than this one."""
+    """The newest key that is older than this one."""
     asked = RangeRequest(
         prefix,
         prefix_end(prefix),
@@ -159,7 +159,7 @@ async def _before(backend: Backend, prefix: bytes, created: int) -> tuple[int, b
 
 
 async def _gone(backend: Backend, key: bytes, revision: int) -> None:
-    """Wait until a key that was there at a revision is deleted."""
+    """Wait until a key that existed at a revision is deleted."""
     async with backend.watch(key, start_revision=revision + 1, filters=["NOPUT"]) as watch:
         async for _ in watch:
             return

@@ -1,11 +1,11 @@
-"""Who a gateway's users are, and as which of the cluster's clients each of them acts.
+"""The gateway's user file, which maps each user to one of the cluster's clients.
 
     ann:web:scrypt$16384$8$1$...    by password, or by a certificate whose common name is ann
     ci:deploy:                      by certificate only
-    *:reader:                       everybody else; without such a line nobody else comes in
+    *:reader:                       everybody else; without such a line they are refused
 
-The file is read anew when it has changed; one that can not be used is logged, and what was read
-before goes on.
+The file is reloaded when it changes. If it is invalid, the error is logged and the previous users
+stay in effect.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ _log = logging.getLogger(__name__)
 
 
 class BadUsersError(Exception):
-    """A file of users can not be used; names the line."""
+    """The user file is invalid. The message names the line."""
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A line of the file. `password` is a hash; without one the user shows a certificate."""
+    """A line of the file. `password` is a hash; without one the user needs a certificate."""
 
     name: str
     client: str
     password: str
 
     def line(self) -> str:
-        """As it stands in the file."""
+        """The user's line in the file."""
         return f"{self.name}:{self.client}:{self.password}"
 
 
@@ -95,7 +95,7 @@ class Logins:
         self.tokens = Tokens(self._stored, secret, now_s)
 
     def users(self) -> Mapping[str, User]:
-        """As the file has them now."""
+        """The users currently in the file."""
         try:
             stamp = self._look()
             if stamp != self._stamp:
@@ -106,7 +106,7 @@ class Logins:
         return self._users
 
     def client_of(self, token: str, common_name: str) -> str:
-        """As whom a caller acts, by its token, else by its certificate. Raises errors.Refused."""
+        """The caller's client, by its token or else its certificate. Raises errors.Refused."""
         users = self.users()
         if token:
             return users[self.tokens.holder(token)].client

@@ -1,4 +1,4 @@
-"""etcd's Maintenance and Cluster services, as far as there is something to them here."""
+"""The parts of etcd's Maintenance and Cluster services that apply to DWCP."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _ACTIONS: Final[tuple[Literal["GET", "ACTIVATE", "DEACTIVATE"], ...]] = (
 )
 _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NOSPACE", "CORRUPT")
 DB_BYTES_MIN: Final = 20_480
-"""What etcd says of an empty store. Its clients divide by this number."""
+"""The size that etcd reports for an empty store. Its clients divide by this number."""
 BLOB_BYTES: Final = 1024 * 1024
 
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
-    """Maintenance.Status: the store's; the gateway calls itself the leader."""
+    """Maintenance.Status: the store's status. The gateway reports itself as the leader."""
     header, result = await backend.ask(StatusRequest(), StatusResponse)
     size_bytes = max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(
@@ -51,7 +51,7 @@ async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
 
 
 async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
-    """Maintenance.Alarm: of the store, so of no member in particular."""
+    """Maintenance.Alarm: alarms belong to the store, not to a member."""
     asked = AlarmRequest(named(_ACTIONS, m.action, "action"), named(_ALARMS, m.alarm, "alarm"))
     if asked.action != "GET" and asked.alarm == "NONE":
         header, _ = await backend.ask(StatusRequest(), StatusResponse)
@@ -63,13 +63,13 @@ async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
 
 
 async def defragment(backend: Backend, _m: pb.DefragmentRequest) -> pb.DefragmentResponse:
-    """Maintenance.Defragment: nothing is to be done. etcd's answer has no header either."""
+    """Maintenance.Defragment: does nothing. etcd's answer has no header either."""
     await backend.ask(DefragmentRequest(), DefragmentResponse)
     return pb.DefragmentResponse()
 
 
 async def hash_all(backend: Backend, _m: pb.HashRequest) -> pb.HashResponse:
-    """Maintenance.Hash: the first 32 bits of the hash of all that happened."""
+    """Maintenance.Hash: the first 32 bits of the hash of the whole history."""
     header, result = await backend.ask(HashKVRequest(), HashKVResponse)
     return pb.HashResponse(header=backend.header(header.revision), hash=_short(result.hash))
 
@@ -116,9 +116,9 @@ async def no_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.Downgra
 
 
 async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListResponse:
-    """Cluster.MemberList: the replicas; their clients' address is the gateway's own.
+    """Cluster.MemberList: lists the replicas, each with the gateway's URL as its client URL.
 
-    A replica answers signed envelopes only, so that what etcd's clients can reach is the gateway.
+    Replicas accept only signed envelopes, so etcd's clients must use the gateway.
     """
     urls = [backend.address] if backend.address else []
     found = [

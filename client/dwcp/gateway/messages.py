@@ -1,4 +1,4 @@
-"""etcd's protobuf messages to operations, and results to messages: pure."""
+"""Pure conversions from etcd's protobuf messages to operations, and from results to messages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _T = TypeVar("_T")
 
 
 def named(names: tuple[_T, ...], number: int, where: str) -> _T:
-    """The name of an enum's number, which protobuf leaves open. Raises BadMessageError."""
+    """The name of an enum value. Protobuf accepts unknown numbers; this raises BadMessageError."""
     if not 0 <= number < len(names):
         raise BadMessageError(f"{where} is not one of {', '.join(map(str, names))}")
     return names[number]
@@ -47,7 +47,7 @@ def named(names: tuple[_T, ...], number: int, where: str) -> _T:
 
 
 def range_of(m: pb.RangeRequest) -> RangeRequest:
-    """Raises BadMessageError."""
+    """Convert a range request. Raises BadMessageError."""
     return RangeRequest(
         m.key,
         m.range_end,
@@ -66,17 +66,17 @@ def range_of(m: pb.RangeRequest) -> RangeRequest:
 
 
 def put_of(m: pb.PutRequest) -> PutRequest:
-    """The operation."""
+    """Convert a put request."""
     return PutRequest(m.key, m.value, m.lease, m.prev_kv, m.ignore_value, m.ignore_lease)
 
 
 def delete_of(m: pb.DeleteRangeRequest) -> DeleteRangeRequest:
-    """The operation."""
+    """Convert a delete request."""
     return DeleteRangeRequest(m.key, m.range_end, m.prev_kv)
 
 
 def txn_of(m: pb.TxnRequest) -> TxnRequest:
-    """Raises BadMessageError."""
+    """Convert a transaction. Raises BadMessageError."""
     return TxnRequest(
         tuple(_compare(one) for one in m.compare),
         tuple(_operation(one) for one in m.success),
@@ -111,7 +111,7 @@ def _operation(m: pb.RequestOp) -> TxnOperation:
         case "request_txn":
             return txn_of(m.request_txn)
         case _:
-            raise BadMessageError("etcdserver: key not found")  # of an empty operation
+            raise BadMessageError("etcdserver: key not found")  # an empty operation
 
 
 # --- out ---------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ def delete_response(
 
 
 def txn_response(result: TxnResponse, header: pb.ResponseHeader) -> pb.TxnResponse:
-    """etcd's answer to a transaction, whose answers have headers with nothing but a revision."""
+    """etcd's answer to a transaction. The inner answers' headers contain only a revision."""
     before = header.revision - 1 if _writes(result) else header.revision
     responses, _ = _response_ops(result, header.revision, before)
     return pb.TxnResponse(header=header, succeeded=result.succeeded, responses=responses)
@@ -176,7 +176,8 @@ def _response_ops(
 ) -> tuple[list[pb.ResponseOp], int]:
     """The answers in a transaction, and the revision that they have reached.
 
-    Before the first write that is the last transaction's. etcd tells none for a nested one.
+    Before the first write, this is the previous transaction's revision. etcd reports none for a
+    nested transaction.
     """
     made: list[pb.ResponseOp] = []
     for one in result.responses:
@@ -205,7 +206,7 @@ def _response_op(
 
 
 def event_messages(events: Iterable[WatchEvent]) -> list[Event]:
-    """What a watch has seen."""
+    """Convert a watch's events."""
     return [
         Event(
             type=Event.PUT if event.type == "PUT" else Event.DELETE,

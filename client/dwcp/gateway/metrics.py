@@ -1,4 +1,4 @@
-"""What the gateway counts."""
+"""The gateway's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.
 
 
 class GatewayMetrics:
-    """On a registry of their own; labels are paths that exist and codes."""
+    """The metrics, in their own registry. Labels are known paths and status codes."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -49,7 +49,7 @@ class GatewayMetrics:
         )
 
         self._bound: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-        """Looking them up by their labels costs more than to count."""
+        """Cached, because looking up a metric by its labels costs more than updating it."""
 
     def answered(self, path: str, code: str, began_s: float) -> None:
         """Count a request that arrived at `began_s` of the monotonic clock."""
@@ -61,7 +61,7 @@ class GatewayMetrics:
         found[1].observe(time.monotonic() - began_s)
 
     def look(self, client: Client) -> None:
-        """Take over what the client knows."""
+        """Update the metrics from the client's state."""
         self.liars.set(len(client.liars))
         self.connected.set(sum(client.connected.values()))
         for reason, count in client.refused.items():

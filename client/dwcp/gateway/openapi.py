@@ -73,9 +73,9 @@ def _answer(schema: Json) -> Json:
 
 
 def _named(message: Any, schemas: Json) -> Json:
-    """A reference to a message's schema, which is added with all that it names."""
+    """Add a message's schema and all schemas that it uses, and return a reference to it."""
     if message.name not in schemas:
-        schemas[message.name] = {}  # a transaction names itself
+        schemas[message.name] = {}  # a transaction refers to itself
         properties = {field.name: _field(field, schemas) for field in message.fields}
         schemas[message.name] = {"type": "object", "properties": properties}
     return _reference(message.name)

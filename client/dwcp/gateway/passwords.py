@@ -1,10 +1,10 @@
-"""Passwords as salted scrypt hashes (RFC 7914), which do not tell them.
+"""Stores passwords as salted scrypt hashes (RFC 7914).
 
-    scrypt$16384$8$1$SALT$HASH      n, r, p, then base64 without its end signs
+    scrypt$16384$8$1$SALT$HASH      n, r, p, then base64 without padding
 
-The parameters are Percival's for logins: 16 MiB and about a tenth of a second, for who guesses too.
-More would not do: etcd's clients give a login two seconds, on a busy machine as well. They stand in
-each hash, so that later ones may cost more.
+The parameters are those that Percival recommends for logins: each attempt takes 16 MiB and about
+0.1 s, also for an attacker. They cannot be higher, because etcd's clients allow two seconds for a
+login, even on a busy machine. Each hash includes its parameters, so they can be raised later.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _FORM: Final = re.compile(
 
 
 class NoHashError(ValueError):
-    """What stands where a password's hash should is none."""
+    """The text is not a valid password hash."""
 
 
 def hash_password(password: str) -> str:
-    """What to store for a password; another text each time."""
+    """Hash a password with a random salt."""
     salt = secrets.token_bytes(SALT_BYTES)
     return f"scrypt${N}${R}${P}${_text(salt)}${_text(_scrypt(password, salt, N, R, P))}"
 
@@ -43,7 +43,7 @@ def check_hash(stored: str) -> None:
 
 
 def matches(password: str, stored: str) -> bool:
-    """Whether this is the password; takes as long for a wrong one. Raises NoHashError."""
+    """Check a password. A wrong one takes equally long. Raises NoHashError."""
     found = _FORM.fullmatch(stored)
     if found is None:
         raise NoHashError("is no password hash: make one with `dwcp gateway-user`")

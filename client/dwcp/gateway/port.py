@@ -1,8 +1,8 @@
-"""One port for everything, as etcd has it: gRPC comes over HTTP/2, all the rest over HTTP/1.1.
+"""Serves everything on one port, like etcd: gRPC over HTTP/2, and the rest over HTTP/1.1.
 
-A client of HTTP/2 begins with a fixed preface. The first bytes of a connection decide which
-protocol gets its transport, and nothing stands between them after that. With TLS, a client that
-speaks both (curl, browsers) is told to use HTTP/1.1.
+An HTTP/2 client starts with a fixed preface. The first bytes of a connection select the protocol,
+which then uses the transport directly. With TLS, clients that support both (curl, browsers)
+negotiate HTTP/1.1.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PROTOCOLS: Final = ("http/1.1", "h2")
 
 
 class _FirstBytes(asyncio.Protocol):
-    """Waits for as many bytes as it takes to know the protocol."""
+    """Reads just enough bytes to detect the protocol."""
 
     def __init__(
         self, http1: Callable[[], asyncio.Protocol], http2: Callable[[], asyncio.Protocol]
@@ -33,7 +33,7 @@ class _FirstBytes(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is none by its class
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -59,7 +59,7 @@ async def open_port(
     *,
     shared: bool = False,
 ) -> AsyncIterator[int]:
-    """Serve both until the end; the port, which is a free one for 0.
+    """Serve both protocols until the block ends. Yields the port; 0 picks a free one.
 
     `runner` is set up and cleaned up here. Other processes can listen on a `shared` port, too.
     Raises OSError, also when the files can't be used.

@@ -1,4 +1,4 @@
-"""Ranges of any size: an answer that no envelope could carry is read in pages at one revision."""
+"""Reads ranges of any size. Answers too large for an envelope are paged at one revision."""
 
 from __future__ import annotations
 

@@ -4,9 +4,9 @@
     GET  the paths of methods that stream                 the same over a WebSocket
     GET  /health, /version, /metrics, /openapi.json
 
-Each request is one operation of the client, which folds those that wait into signed envelopes.
-Web pages from other origins are refused, and no CORS header is sent: otherwise any page could
-write here in the name of the person who opens it.
+Each request is one operation of the client, which batches waiting operations into signed envelopes.
+Web pages from other origins are refused, and no CORS header is sent: otherwise any page could write
+here on behalf of the person who opens it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from dwcp.gateway.services import METHODS, PATHS, STREAMS, UNARY
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
-"""Base64 and names around what fits an envelope."""
+"""Enough for a full envelope in base64, plus field names."""
 SHUTDOWN_S: Final = 2.0
 NOT_FOUND: Final = 5
 HTTP_STATUS: Final = {
@@ -67,7 +67,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Gateway:
-    """The application, over the backends of running clients."""
+    """The HTTP application. It uses the backends of running clients."""
 
     unary = UNARY
     streams = STREAMS
@@ -80,7 +80,7 @@ class Gateway:
         self._console = console
 
     def runner(self) -> web.AppRunner:
-        """What aiohttp runs: a handler ends with its caller, or a watch would go on for nobody."""
+        """The aiohttp runner. It cancels handlers on disconnect, so that watches don't leak."""
         return web.AppRunner(
             self._application(),
             access_log=None,
@@ -105,7 +105,7 @@ class Gateway:
     # --- handlers ------------------------------------------------------------------------------
 
     async def _call(self, request: web.Request) -> web.Response:
-        """A method of one answer."""
+        """Handle a unary method."""
         name = PATHS[request.path]
         backend = await self._backends.choose(name, _caller(request))
         message = message_of(METHODS[name].request, decode_json(await request.read()))
@@ -113,7 +113,7 @@ class Gateway:
         return _json(json_of(await self.unary[name][0](backend, message)))
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
-        """A method that streams: a line of JSON for each answer, until the caller leaves."""
+        """Handle a streaming method: one JSON line per answer, until the caller disconnects."""
         name = PATHS[request.path]
         backend = await self._backends.choose(name, _caller(request))
         messages = _messages(METHODS[name].request, request.content)
@@ -129,7 +129,7 @@ class Gateway:
         return response
 
     async def _socket(self, request: web.Request) -> web.StreamResponse:
-        """A method that streams, over a WebSocket: a text for each request and each answer."""
+        """Handle a streaming method over a WebSocket: one text message per request or answer."""
         name = PATHS[request.path]
         backend = await self._backends.choose(name, _caller(request))
         socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX)
@@ -161,7 +161,7 @@ class Gateway:
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Count, time, and give every error etcd's form."""
+        """Count and time requests, and convert errors to etcd's format."""
         resource = request.match_info.route.resource
         path = resource.canonical if resource is not None else "other"
         began_s = time.monotonic()
@@ -178,11 +178,11 @@ class Gateway:
 
 
 async def _guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """The handler's answer, or the error that it ended with, in etcd's form."""
+    """Run the handler, and return its answer or its error in etcd's format."""
     try:
         return await handler(request)
     except ConnectionResetError:
-        return web.Response(status=HTTP_STATUS[1])  # nobody reads it: the client has left
+        return web.Response(status=HTTP_STATUS[1])  # never read: the client has disconnected
     except web.HTTPRequestEntityTooLarge:
         return _error(errors.INVALID_ARGUMENT, TOO_LARGE)
     except web.HTTPException as error:
@@ -197,15 +197,15 @@ async def _guarded(request: web.Request, handler: Handler) -> web.StreamResponse
 
 
 def _caller(request: web.Request) -> Caller:
-    """Who asks: a token stands in Authorization as it is, as etcd's gateway takes it."""
+    """The caller's credentials. As in etcd, the Authorization header holds the bare token."""
     return Caller(request.headers.get("Authorization", ""), common_name_of(request.transport))
 
 
 def _from_elsewhere(request: web.Request) -> bool:
-    """True for what a web page sends that doesn't come from this gateway.
+    """True for a request from a web page that this gateway didn't serve.
 
     A page's origin names the host it was loaded from. A host's name proves nothing, since its owner
-    may let it stand for any address (DNS rebinding): only a plain address and localhost count.
+    may point it at any address (DNS rebinding): only a plain address and localhost count.
     """
     origin = request.headers.get("Origin")
     if origin is None:
@@ -243,7 +243,7 @@ async def _told(
 
 
 async def _lines(answers: AsyncGenerator[Message, None]) -> AsyncIterator[bytes]:
-    """A line for each answer; an error among them is the last."""
+    """One line for each answer. An error ends the stream."""
     try:
         async for answer in answers:
             yield _result(answer)
@@ -272,7 +272,7 @@ def _json(body: Json, status: int = 200) -> web.Response:
 def _error(
     code: int, message: str, status: int | None = None, allow: str | None = None
 ) -> web.Response:
-    """An error as etcd 3.6 gives it."""
+    """An error in the format of etcd 3.6."""
     response = _json(
         {"code": code, "message": message}, HTTP_STATUS.get(code, 503) if status is None else status
     )

@@ -1,7 +1,7 @@
-"""Which function answers which of etcd's methods, and under which paths in JSON.
+"""Maps etcd's methods to their handlers and JSON paths.
 
-A method of one request and one answer is a coroutine; one that streams is an asynchronous
-generator over its requests. Types of messages come from the descriptors.
+A unary method is a coroutine. A streaming method is an asynchronous generator over its requests.
+Message types come from the descriptors.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dwcp.gateway import auth, keys, locks, maintenance, watches
 from dwcp.gateway.proto import election_pb2, lock_pb2, rpc_pb2
 
 Unary = Callable[[Any, Any], Awaitable[Message]]
-"""Called with a Backend, or with what another server has instead, and the request."""
+"""Called with a Backend (or another server's equivalent) and the request."""
 Stream = Callable[[Any, AsyncIterator[Any]], AsyncGenerator[Message, None]]
 
 FILES: Final[tuple[FileDescriptor, ...]] = (

@@ -1,7 +1,8 @@
-"""The cluster's keys as a snapshot that etcd can restore: a way to take one's data elsewhere.
+"""Exports the cluster's keys as a snapshot that etcd can restore.
 
-All keys of one revision, read page by page, each page verified as every answer. A revision's
-history is not in it: for etcd the store is compacted there, and goes on from the next revision.
+It contains all keys at one revision. They are read in pages, which are verified like any other
+answer. The history is not included: etcd sees a store that is compacted at this revision, and
+continues with the next one.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dwcp.wire.operations import (
 )
 
 MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A larger file lies on disk."""
+"""Larger snapshots are buffered on disk."""
 _HASHED_AT_ONCE: Final = 1024 * 1024
 EMPTY_BUCKETS: Final = (
     b"alarm",
@@ -46,7 +47,7 @@ async def snapshot_file(backend: Backend) -> tuple[int, IO[bytes]]:
         _, found = await backend.ask(LeaseTimeToLiveRequest(number), LeaseTimeToLiveResponse)
         lease = Lease(ID=number, TTL=found.granted_ttl, RemainingTTL=max(found.ttl, 0))
         leases[number.to_bytes(8, "big", signed=True)] = lease.SerializeToString()
-    # closed by whoever reads it
+    # the caller closes it
     file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115
     meta = {
         b"consistent_index": (1).to_bytes(8, "big"),
@@ -69,7 +70,7 @@ async def snapshot_file(backend: Backend) -> tuple[int, IO[bytes]]:
 
 
 def _history(kvs: Sequence[KeyValue]) -> Iterator[tuple[bytes, bytes]]:
-    """The keys in the order of their revisions, which is that of etcd's bucket."""
+    """The keys sorted by revision, as in etcd's bucket."""
     last, sub = 0, 0
     for kv in sorted(kvs, key=lambda kv: (kv.mod_revision, kv.key)):
         sub = sub + 1 if kv.mod_revision == last else 0

@@ -1,7 +1,7 @@
-"""Who a caller is: passwords are checked here, and the tokens that stand for them are signed.
+"""Authenticates callers: checks passwords, and issues signed tokens.
 
-Tokens are signed, not kept: all gateways that hold the same key know them. One ends when its user's
-password changes, or after TOKEN_S.
+Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
+its user's password changes, or after TOKEN_S.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 TOKEN_S: Final = 3600
 WAITING_MAX: Final = 64
-"""Passwords that may wait to be checked; each costs much, and needs no right."""
+"""The limit for queued password checks. They are expensive, and anyone can request one."""
 THREADS: Final = 2
 UNAUTHENTICATED: Final = 16
 
@@ -47,18 +47,18 @@ class Tokens:
         if not name:
             raise errors.Refused(errors.INVALID_ARGUMENT, NO_NAME)
         stored = self._stored(name)
-        # a user that isn't there takes as long as one that is
+        # an unknown user takes as long as a known one
         right = await self._run(matches, password, stored or self._nobody)
         if not right or not stored:
             raise errors.Refused(errors.INVALID_ARGUMENT, WRONG)
         return self._token(name, stored, int(self._now_s()) + TOKEN_S)
 
     async def hash(self, password: str) -> str:
-        """What to store for a password."""
+        """Hash a password for storage."""
         return await self._run(hash_password, password)
 
     def holder(self, token: str) -> str:
-        """The name of the user that a token stands for. Raises errors.Refused."""
+        """The name of the user that a token belongs to. Raises errors.Refused."""
         coded, _, rest = token.partition(".")
         expires, _, _ = rest.partition(".")
         try:
@@ -74,7 +74,7 @@ class Tokens:
         return name
 
     def close(self) -> None:
-        """Check no more passwords."""
+        """Stop checking passwords."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, work: Callable[..., T], *arguments: str) -> T:

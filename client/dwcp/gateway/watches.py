@@ -1,7 +1,7 @@
 """etcd's Watch service: several watches on one stream, in order, each event once.
 
-What a watch delivers, f+1 replicas have said alike (dwcp/watch_core.py). A progress request is
-answered when every watch of the stream has been told all up to one revision, with that revision.
+A watch delivers only events on which f+1 replicas agree (dwcp/watch_core.py). A progress request is
+answered with a revision once every watch of the stream has received all events up to it.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from dwcp.watch import News, Watch
 from dwcp.wire.operations import StatusRequest, StatusResponse
 
 RESPONSES_WAITING_MAX: Final = 64
-"""Of one stream; its watches wait until they are taken."""
+"""The limit for one stream's queued responses. Its watches wait while the queue is full."""
 FRAGMENT_BYTES: Final = 1024 * 1024
-"""A response that is larger is sent in fragments to those that want it so."""
+"""Larger responses are split into fragments if the client asked for that."""
 PROGRESS_TRIES: Final = 50
 PROGRESS_WAIT_S: Final = 0.2
 PROGRESS_EACH_S: Final = 0.0002
-"""Added to that for each watch of the stream."""
+"""Extra time for each watch of the stream."""
 EVERY_WATCH: Final = -1
-"""The watch id of progress that holds for all of a stream."""
+"""The watch id of a progress notification for all watches of a stream."""
 NO_WATCH: Final = -1
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -40,7 +40,7 @@ _Queued = pb.WatchResponse | Sequence[pb.WatchResponse] | Exception
 async def watch(
     backend: Backend, requests: AsyncIterator[pb.WatchRequest]
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Watch.Watch: until its caller leaves; the end of its requests does not end it."""
+    """Watch.Watch: runs until the caller disconnects, even after its last request."""
     stream = _Stream(backend)
     stream.start(stream.read(requests))
     try:
@@ -52,7 +52,7 @@ async def watch(
 
 
 class _Told:
-    """One watch of a stream, and how far what was queued for it goes."""
+    """One watch of a stream, and the revision up to which its events are queued."""
 
     def __init__(self, number: int, watch: Watch, request: pb.WatchCreateRequest) -> None:
         self.number = number
@@ -80,7 +80,7 @@ class _Stream:
         """The store's revision and last compaction, read once for each batch of requests."""
 
     async def next(self) -> Sequence[pb.WatchResponse]:
-        """The next response, or its fragments. Raises what ended the stream."""
+        """The next response, or its fragments. Raises the error that ended the stream."""
         found = await self._responses.get()
         if isinstance(found, Exception):
             raise found
@@ -89,21 +89,21 @@ class _Stream:
     async def close(self) -> None:
         """End all watches."""
         self._closing = True
-        await asyncio.sleep(0)  # a task that was cancelled before it began would leave its watch
+        await asyncio.sleep(0)  # a task that is cancelled before it starts would leak its watch
         for task in self._tasks:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run something as long as the stream lives; its error ends the stream."""
+        """Run a task until the stream ends. If the task fails, the stream ends."""
         task = asyncio.create_task(self._run(work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Take the caller's requests, one after the other."""
+        """Handle the caller's requests in order."""
         async with aclosing(batches(requests)) as arriving:
             async for batch in arriving:
                 self._history = None
@@ -123,7 +123,7 @@ class _Stream:
     async def _run(self, work: Coroutine[Any, Any, None]) -> None:
         try:
             await work
-        except Exception as error:  # noqa: BLE001 handed on to whoever reads the stream
+        except Exception as error:  # noqa: BLE001 passed on to the stream's reader
             await self._responses.put(error)
 
     # --- watches -----------------------------------------------------------------------------
@@ -168,7 +168,7 @@ class _Stream:
         return self._next_number - 1
 
     async def _refuse(self, reason: str) -> None:
-        """Say that a watch was not made."""
+        """Report that a watch could not be created."""
         await self._responses.put(
             pb.WatchResponse(
                 header=self._backend.header(self._backend.newest),
@@ -190,7 +190,7 @@ class _Stream:
         await self._responses.put(pb.WatchResponse(header=header, watch_id=number, canceled=True))
 
     async def _deliver(self, told: _Told) -> None:
-        """Queue what a watch sees until it ends."""
+        """Queue a watch's events until it ends."""
         try:
             async for news in told.watch:
                 # until a watch begins, its progress is a revision that may not exist yet
@@ -237,7 +237,7 @@ class _Stream:
         ]
 
     def _ended(self, number: int, refused: errors.Refused) -> pb.WatchResponse:
-        """As etcd says it: without a revision and a reason when it is for a compaction."""
+        """The cancel response. As in etcd, it has no revision or reason after a compaction."""
         compacted = refused.compact_revision if isinstance(refused, errors.Compacted) else 0
         return pb.WatchResponse(
             header=self._backend.header(0 if compacted else self._backend.newest),
@@ -250,7 +250,7 @@ class _Stream:
     # --- progress ----------------------------------------------------------------------------
 
     async def _tell_progress(self) -> None:
-        """Say up to where all watches have been told everything; not below what was sent."""
+        """Report the revision that all watches have reached, never one below a sent event."""
         for _ in range(PROGRESS_TRIES):
             before = {told: told.heard for told in self._watches.values()}
             for told in before:
@@ -276,6 +276,6 @@ class _Stream:
         """The revision that all watches have reached, unless more than that was sent already."""
         revisions = (told.revision for told in self._watches.values())
         reached = min(revisions, default=self._backend.newest)
-        # a watch that begins in the future has reached more than there is
+        # a watch that starts in the future is ahead of the store
         reached = min(reached, self._backend.newest)
         return reached if reached >= self._sent_revision else None

@@ -119,7 +119,7 @@ class ElectionRef(Struct, frozen=True, array_like=True):
 
 
 class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
-    """Two headers of the same epoch and term that no honest leader signs both.
+    """Two headers of the same epoch and term. An honest leader never signs both.
 
     Either they have the same index and different hashes, or the second has the next index and does
     not follow the first.

@@ -181,7 +181,7 @@ def decode_replica_gossip(frame: bytes) -> ReplicaGossip:
 
 
 class ReadToken(Struct, frozen=True, array_like=True):
-    """A client's permission to read a document, or its conflicts, for whoever presents this token.
+    """A bearer token with a client's permission to read a document or its conflicts.
 
     The token for conflicts names the document "". `expires_ms` is in Unix milliseconds. Replicas
     accept only tokens that expire within an hour.

@@ -69,7 +69,7 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 def may_be_old(operations: Sequence[Operation]) -> bool:
     """True if all of these are reads that an older state may answer.
 
-    As in etcd, a transaction is if all ranges in its branches are serializable.
+    As in etcd, this includes a transaction whose ranges are all serializable.
     """
     return all(map(_may_be_old, operations))
 

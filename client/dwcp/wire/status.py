@@ -1,4 +1,4 @@
-"""The JSON documents that a replica shows: its status, and proofs of faults.
+"""The JSON documents that a replica serves: its status, and proofs of faults.
 
 The operator and the command line read the same structs. Fields have defaults, so that members of
 other versions can still be read.
@@ -13,8 +13,8 @@ from msgspec import Meta, Struct
 from dwcp.wire.records import Mode, Protocol
 
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
-"""Why a member cannot be counted on: proven to have lied; never heard of; silent for seconds;
-it says that it signs nothing; it is in an epoch that is over; more than a checkpoint behind."""
+"""Why a member is suspected: it is proven to have lied, was never seen, has been silent for
+seconds, reports that it signs nothing, is in an old epoch, or is more than a checkpoint behind."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 
 
@@ -43,10 +43,9 @@ class PeerView(Struct, frozen=True, rename="camel"):
     `role`: whether it is a member of the current record, a learner that an order of the admin
     named, or a former member. `connected`: our connection to it is open. `last_contact_ms`:
     milliseconds since its last frame, null when there was none. `final_index`, `view` and `epoch`:
-    what it said last, a hint. The link to it as it was measured, null where it is not known: round
-    trip and jitter in microseconds, the share of segments sent again, bits per second. `lag`: the
-    entries that are final here and, as it says, not there. `suspicion`: why it cannot be counted
-    on now, null if it is not suspected.
+    its last claims, only a hint. The link's measurements, null if unknown: round trip and jitter in
+    microseconds, the share of retransmitted segments, bits per second. `lag`: the entries that are
+    final here but, by its own report, not there. `suspicion`: why it is suspected, or null.
     """
 
     name: str
@@ -89,12 +88,12 @@ class SwitchView(Struct, frozen=True, rename="camel"):
 
 
 class ModesView(Struct, frozen=True, rename="camel"):
-    """What is decided of the mode; `reach` is this member's own network to a quorum.
+    """The decided mode. `reach` describes this member's own links to a quorum.
 
-    `network`: the median of the members' reports. `asked`: the mode that the network has asked
-    for since `asked_since_ms`, while the dwell or the cool-down is not over. `reports`: how many
-    members' reports are held. `commit_ms`: what the latest entries took from proposal to final,
-    by their median; only the member that leads says it.
+    `network`: the median of the members' reports. `asked`: the mode that the network has asked for
+    since `asked_since_ms`, while the dwell or the cool-down is not over. `reports`: how many
+    members' reports are held. `commit_ms`: the median time of recent entries from proposal to
+    final, reported only by the leader.
     """
 
     decided: str = "Internet"
@@ -116,8 +115,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     record in force and `members` are its members, in the order of their numbers; `id` is this
     replica's number there. `settled`: a quorum of the members holds the start of the epoch.
     `disk_free_bytes`: free space on the disk that holds its directory. `healthy`: this replica has
-    committed recently, or is idle and able to; else `illness` says what keeps it from that.
-    `commit_age_ms`: milliseconds since an entry became final since the process started.
+    committed recently, or is idle and able to; otherwise `illness` gives the reason.
+    `commit_age_ms`: milliseconds since an entry became final in this process.
     """
 
     cluster: str = ""

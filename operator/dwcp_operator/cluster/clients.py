@@ -96,7 +96,7 @@ class Clients:
     async def order(self, *, settled: bool) -> None:
         """Order an epoch that matches the resource. `settled` means that rights are already set.
 
-        Raises ActionError, such as when no member takes the order.
+        Raises ActionError, such as when no member accepts the order.
         """
         chain, spec = self._chain, self._platform.cluster.spec
         held, present = named(chain.current), chain.current.parameters

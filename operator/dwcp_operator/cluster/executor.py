@@ -190,7 +190,7 @@ class Executor:
 
 
 def _why(seen: Situation) -> str:
-    """Who leaves and why, as clauses."""
+    """Describe which members leave and why."""
     wanted = wanted_change(seen.desired, seen.observed)
     going = wanted.leaving if wanted is not None else {}
     return "".join(f"; {name} leaves: {why}" for name, why in going.items())

@@ -45,7 +45,7 @@ class MemberChanges:
     async def tell(self, path: str, names: tuple[str, ...]) -> None:
         """Give every member the order for these members, to announce them or to carry it out.
 
-        Raises ProbeError when no member takes it.
+        Raises ProbeError when no member accepts it.
         """
         present = {member.name: member for member in self._chain.current.members}
         await self._post(path, [present.get(name) or self._new(name) for name in names])

@@ -198,7 +198,7 @@ class Observer:
         return replace(found, identity=identity, genesis=genesis, report=report)
 
     async def _why_not(self, name: str) -> str | None:
-        """What a member says about itself, as a clause; None when it does not answer at all."""
+        """A member's own reason for not being ready, or None if it does not answer."""
         try:
             # TLS is not verified: this is only displayed, and never used for decisions
             async with self._http.get(

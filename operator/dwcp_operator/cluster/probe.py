@@ -95,7 +95,7 @@ class Probe:
         return _report(self.name, number, answer.body, now, record.epoch)
 
     async def records(self, after: int) -> tuple[CertifiedRecord, ...]:
-        """The epoch records after `after` that it shows, unchecked. Raises ProbeError."""
+        """Fetch its epoch records after `after`, unverified. Raises ProbeError."""
         answer = await self._request("GET", f"/dwcp/v1/epochs?from={after}")
         if answer.status != 200:
             raise ProbeError(f"{self.name} answered its epochs with {answer.status}")
@@ -211,7 +211,7 @@ class Probe:
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
     """Give all members an order at once: any of them may be down, hang, or accept and drop it.
 
-    `probes` by name; None for a member without an address. Raises ProbeError when nobody takes it.
+    `probes` by name; None for a member without an address. Raises ProbeError if none accepts it.
     """
 
     async def post(name: str, probe: Probe | None) -> str | None:

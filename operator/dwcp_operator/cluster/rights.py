@@ -136,8 +136,8 @@ class Granter:
     ) -> tuple[SetRights, ...]:
         """Read the rights from the log, apply the differences, and return the changes.
 
-        `open_client` makes a present client by name. Raises AccessError; what was done until then
-        stays.
+        `open_client` connects as a current client, by name. Raises AccessError; earlier changes
+        stay in effect.
         """
         try:
             async with AsyncExitStack() as stack:
@@ -177,7 +177,7 @@ class Granter:
 
 
 class _Opened:
-    """Clients that are connected, each once."""
+    """Connected clients. Each is opened only once."""
 
     def __init__(self, stack: AsyncExitStack, open_client: Callable[[str], Client]) -> None:
         self._stack = stack

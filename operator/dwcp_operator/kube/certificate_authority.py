@@ -28,7 +28,7 @@ AUTHORITY_KEY: Final = "ca.key"
 
 
 def utc() -> datetime:
-    """Now."""
+    """The current time in UTC."""
     return datetime.now(UTC)
 
 
@@ -60,8 +60,10 @@ class Authority:
         return {AUTHORITY: self.pem, AUTHORITY_KEY: _key_pem(self.key)}
 
     def issue(self, name: str, hosts: Sequence[str], now: datetime) -> dict[str, bytes]:
-        """A new key and certificate, in cert-manager's shape: for a server, or, without hosts, for
-        a user of that name."""
+        """Issue a key and certificate in cert-manager's layout.
+
+        With hosts, they are for a server. Otherwise they are for a user of that name.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
         builder = (
@@ -109,7 +111,7 @@ def renewed(
     hosts: Sequence[str],
     now: datetime,
 ) -> dict[str, bytes] | None:
-    """What a certificate's Secret should hold now; None when it is good as it is."""
+    """The new data for a certificate's Secret, or None if it needs no renewal."""
     if found is None or _is_due(found, by, hosts, now):
         return by.issue(name, hosts, now)
     return None if found.get(AUTHORITY) == by.pem else {**found, AUTHORITY: by.pem}

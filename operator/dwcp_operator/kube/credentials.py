@@ -1,4 +1,4 @@
-"""Keys and certificates in Secrets, as they were read."""
+"""Extracts keys and certificates from the Secrets that were read."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def admin_key(snapshot: Snapshot) -> Ed25519Signer:
 
 
 def client_keys(snapshot: Snapshot) -> dict[str, ClientKey]:
-    """The keys of the resource's clients, as far as they were created. Raises StoreError.
+    """The keys of the resource's clients, if they exist yet. Raises StoreError.
 
     The annotations that asked for a key are on the Secret that holds it.
     """

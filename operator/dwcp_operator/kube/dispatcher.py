@@ -14,7 +14,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import ApiError, Kind, KubeApi
 
 ROUNDS_MAX: Final = 8
-"""Rounds that run at the same time: the API server is not flooded after a restart."""
+"""The limit for concurrent rounds. It protects the API server after a restart."""
 ERROR_S_MIN: Final = 0.5
 ERROR_S_MAX: Final = 10.0
 LIST_EVERY_S: Final = 30.0
@@ -31,7 +31,7 @@ Name = tuple[str, str]
 
 
 class Loop(Protocol):
-    """What is run for one resource: a Reconciler."""
+    """The loop of one resource: a Reconciler."""
 
     def touch(self) -> None:
         """Read everything in the next round."""
@@ -62,7 +62,7 @@ class _Worker:
 
 
 class Dispatcher:
-    """Runs a loop per resource, as long as the resource is there."""
+    """Runs a loop per resource, as long as the resource exists."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class Dispatcher:
         self._lister = self._clock()
 
     def wake(self, namespace: str, name: str) -> None:
-        """Something has happened to this resource or to what belongs to it."""
+        """Start a round, because this resource or one of its objects has changed."""
         worker = self._workers.get((namespace, name))
         if worker is not None:
             worker.woken.set()
@@ -130,7 +130,7 @@ class Dispatcher:
             self.wake(*name)
 
     def _spread(self, delay_s: float) -> float:
-        """Idle rounds of many clusters are further apart, so that all together cost the same."""
+        """Space out idle rounds, so that their total cost does not grow with the clusters."""
         if delay_s < IDLE_S_MIN:
             return delay_s
         return max(delay_s, len(self._workers) / IDLE_ROUNDS_PER_S)

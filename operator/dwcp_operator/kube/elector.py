@@ -2,7 +2,7 @@
 
 Two rules keep two operators from acting at once:
 
-- A holder believes in its lease for HOLD_S after it *sent* the last renewal that succeeded, by
+- A holder relies on its lease for HOLD_S after it *sent* the last renewal that succeeded, by
   its own monotonic clock, and asks `require` before every action. Another takes the lease only
   after it has seen it unchanged for DURATION_S, by its own clock. Nobody compares clocks of two
   machines. An action that begins in time has DURATION_S - HOLD_S to arrive.
@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class LeaseLostError(Exception):
-    """This process may no longer act: it must end."""
+    """This process may no longer act, and must exit."""
 
 
 class Elector:
@@ -61,7 +61,7 @@ class Elector:
         return self._lease is not None and time.monotonic() < self._valid_until
 
     def require(self) -> None:
-        """Return while this process may act; raises LeaseLostError when it may not."""
+        """Raise LeaseLostError unless this process may act."""
         if not self.held:
             raise LeaseLostError("the lease was not renewed in time: another operator may act")
 
@@ -91,7 +91,7 @@ class Elector:
             self.require()
 
     async def release(self) -> None:
-        """Give the lease back, so that another need not wait for it to run out."""
+        """Release the lease, so that another operator need not wait for it to expire."""
         lease, self._lease = self._lease, None
         if lease is None:
             return
@@ -125,7 +125,7 @@ class Elector:
         return True
 
     def _is_free(self, found: Mapping[str, Any]) -> bool:
-        """True when nobody holds it, we did before, or its holder was silent for its duration."""
+        """True if the lease is free, was ours before, or has expired."""
         spec = found.get("spec", {})
         if spec.get("holderIdentity", "") in ("", self._identity):
             return True
@@ -143,7 +143,7 @@ class Elector:
         except ApiError as error:
             if not error.is_conflict:
                 raise
-            # Our own write whose answer was lost, or another holder: the server knows.
+            # Either our own write, whose answer was lost, or another holder: ask the server.
             found = await self._api.get(LEASE, self._namespace, self._name)
             holder = (found or {}).get("spec", {}).get("holderIdentity")
             if holder != self._identity:

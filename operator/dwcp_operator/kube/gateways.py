@@ -61,7 +61,7 @@ def wanted_parts(asked: Gateway | None) -> frozenset[Part]:
 
 
 def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
-    """How many run, as their Deployment says."""
+    """The gateways' status, from their Deployment."""
     if snapshot.subject.cluster.spec.gateway is None:
         return None
     found = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
@@ -74,7 +74,7 @@ def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
 
 
 class Gateways:
-    """Keeps one cluster's gateways; `now` is the time by which certificates are renewed."""
+    """Reconciles one cluster's gateways. `now` is the clock for certificate renewal."""
 
     def __init__(
         self,

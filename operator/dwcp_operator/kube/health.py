@@ -30,7 +30,7 @@ class Health:
         return None
 
     def hindrance(self) -> str | None:
-        """Why it cannot do its work now."""
+        """Why the operator is not ready."""
         if self.contact_age_s > CONTACT_S_MAX:
             return f"no response from the API server for {self.contact_age_s:.0f} s"
         return self.problem()

@@ -25,7 +25,7 @@ def has_ended(pod: Mapping[str, Any]) -> bool:
 
 
 def is_going(found: Mapping[str, Any] | None) -> bool:
-    """True for an object that is being deleted and still there."""
+    """True for an object that is terminating."""
     return found is not None and "deletionTimestamp" in found["metadata"]
 
 
@@ -111,7 +111,7 @@ def _of_claim(claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None) ->
         "volume_bytes": asked,
         "growing": 0 < holds < asked,
         "storage_class": (claim or {}).get("spec", {}).get("storageClassName"),
-        # A Pod that was made after the volume began to wait is the restart it waited for.
+        # A Pod created after the volume began to wait counts as the required restart.
         "needs_restart": waits and GROWS_ONLINE_MS <= waited_ms < made_ms,
     }
 
@@ -126,7 +126,7 @@ def _condition(found: Mapping[str, Any], kind: str) -> Mapping[str, Any] | None:
 
 
 def _age_ms(since: str | None) -> int:
-    """Milliseconds since a time of the API server's; 0 when it is not known or in the future."""
+    """Milliseconds since an API server timestamp, or 0 if it is unknown or in the future."""
     if since is None:
         return 0
     age = datetime.now(UTC) - datetime.fromisoformat(since)

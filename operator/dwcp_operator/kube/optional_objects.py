@@ -26,14 +26,14 @@ _NEEDED: Final = {
 
 
 def has_extras(snapshot: Snapshot) -> bool:
-    """True when there are such objects, or some of gateways, asked for or not."""
+    """True if any optional or gateway objects exist, whether or not they are wanted."""
     places = extra_objects(snapshot.subject, only_asked=False)
     places += gateway_objects(snapshot.subject, only_asked=False)
     return any(snapshot.find(kind, name) is not None for kind, name in places)
 
 
 class Extras:
-    """Keeps one cluster's objects for other programs; remembers which API was not there."""
+    """Reconciles one cluster's optional objects, and remembers which APIs are missing."""
 
     def __init__(self, writer: Writer, events: Events) -> None:
         self._writer = writer

@@ -40,7 +40,7 @@ from dwcp_operator.status.event_reasons import EventReason
 
 ORIGIN_BYTES_MAX: Final = 4096
 EPOCHS_BYTES_MAX: Final = 700_000
-"""A Secret holds a megabyte in all."""
+"""A Secret is limited to one megabyte."""
 
 _decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
 
@@ -111,7 +111,7 @@ class KubePlatform:
         return self._subject.joining
 
     async def read(self) -> bool:
-        """Read everything; False when the resource is gone, or is another one of this name.
+        """Read everything. Returns False if the resource was deleted or recreated.
 
         Raises ApiError when any part cannot be read, and UnreadableError.
         """
@@ -121,7 +121,7 @@ class KubePlatform:
         if found is None:
             return False
         if self._snapshot is not None and self._subject.uid != found.subject.uid:
-            return False  # another resource of the same name: it starts without our memory
+            return False  # a new resource with the same name starts from scratch
         self._snapshot = found
         return True
 
@@ -163,7 +163,7 @@ class KubePlatform:
         await self._show(raw, problem, reason)
 
     async def _show(self, raw: Object, trouble: str, reason: EventReason) -> None:
-        """Degraded says what is wrong; all else in the status stays as it was."""
+        """Report the problem in Degraded, and leave the rest of the status unchanged."""
         status = dict(raw.get("status") or {})
         conditions = [c for c in status.get("conditions", []) if c["type"] != "Degraded"]
         old = [c for c in status.get("conditions", []) if c["type"] == "Degraded"]
@@ -305,7 +305,7 @@ class KubePlatform:
             await self._writer.try_out(body)
         except ApiError as error:
             if "exceeded quota" not in str(error):
-                raise  # the one that is evicted makes room for the one that follows
+                raise  # the evicted Pod makes room for its successor
         await self._writer.evict(found)
         return True
 
@@ -474,7 +474,7 @@ class KubePlatform:
             await self._writer.create(backup.restore_pod(subject, self._settings.pod))
 
     async def drop_backup(self) -> None:
-        """Remove the Pod; the Service leads nowhere then, and goes with the resource."""
+        """Delete the Pod. The Service has no endpoints then, and is deleted with the resource."""
         found = self._found.find(POD, self._subject.restore_name)
         if found is not None and not is_going(found):
             await self._writer.delete(found)

@@ -36,7 +36,7 @@ class Wakes:
 
 
 class WatchEndedError(Exception):
-    """kopf stopped watching by itself: this process would miss what happens."""
+    """kopf stopped watching unexpectedly, so this process would miss events."""
 
 
 class EventFilter:
@@ -76,7 +76,7 @@ def settings() -> kopf.OperatorSettings:
     chosen.watching.inactivity_timeout = 70
     chosen.networking.request_timeout = 30
     chosen.networking.connect_timeout = 30
-    # No limit to its tasks: each lingers, so that events of many objects would wait for minutes.
+    # No task limit: idle tasks linger, so with many objects events would wait for minutes.
     chosen.queueing.idle_timeout = IDLE_S
     chosen.execution.default_backoff = 2
     return chosen

@@ -14,7 +14,7 @@ from dwcp_operator.platform import ActionError
 
 
 class TakenError(ActionError):
-    """An object that we need exists and belongs to something else; says what to do."""
+    """A required object exists but has another owner. The message says what to do."""
 
     def __init__(self, kind: str, name: str) -> None:
         super().__init__(

@@ -24,7 +24,7 @@ def write_once(path: Path, data: bytes, *, mode: int = 0o600) -> bool:
 
 
 def replace_file(path: Path, data: bytes, *, mode: int = 0o600) -> None:
-    """Replace a file's content durably and at once."""
+    """Replace a file's content durably and atomically."""
     _write_draft(path, data, mode).replace(path)
     sync_directory(path.parent)
 
@@ -50,7 +50,7 @@ def _write_draft(path: Path, data: bytes, mode: int) -> Path:
 
 
 def rotate(path: Path, *, size_max: int) -> None:
-    """Move a log that has grown beyond `size_max` bytes aside, over the one moved before."""
+    """Rotate a log that exceeds `size_max` bytes, replacing the previous rotated file."""
     try:
         size = path.stat().st_size
     except FileNotFoundError:

@@ -24,11 +24,11 @@ from dwcp_operator.resource.cluster import (
 )
 
 Tree = dict[str, Any]
-"""A manifest as YAML has it."""
+"""A manifest as parsed from YAML."""
 
 
 def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
-    """Change the stored manifest; its new generation. Raises RefusedChangeError."""
+    """Change the stored manifest, and return its generation. Raises RefusedChangeError."""
     if find_supervisor(read_supervisor(layout)) is None:
         raise RefusedChangeError(f"no supervisor runs: run `dwcp up --data {layout.root}` first")
     with (layout.root / "change.lock").open("ab") as lock:
@@ -79,7 +79,7 @@ def remove_members(names: Sequence[str], replicas: int) -> Callable[[Tree], None
 
 
 def rotate_member_key(name: str) -> Callable[[Tree], None]:
-    """Ask for another identity key of a member."""
+    """Request a new identity key for a member."""
     return lambda tree: _annotate(tree, ROTATE_KEYS_ANNOTATION, f"{name}@{secrets.token_hex(8)}")
 
 
@@ -111,7 +111,7 @@ def revoke_client(name: str) -> Callable[[Tree], None]:
 
 
 def rotate_client_key(name: str) -> Callable[[Tree], None]:
-    """Ask for another key of a client."""
+    """Request a new key for a client."""
 
     def change(tree: Tree) -> None:
         _check_client(tree["spec"], name)

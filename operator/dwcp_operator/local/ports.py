@@ -1,4 +1,4 @@
-"""Ports for members: free now, and below the range that outgoing connections are given."""
+"""Finds free ports for members, below the ephemeral port range."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def is_free(port: int) -> bool:
 
 
 def choose(count: int, *, draw: random.Random | None = None) -> tuple[int, ...]:
-    """`count` different free ports, from a random place on. Raises NoFreePortsError."""
+    """Find `count` free ports, starting at a random one. Raises NoFreePortsError."""
     draw = draw or random.SystemRandom()
     low, high = PORT_MIN, max(PORT_MIN + 1000, min(ephemeral_start(), 65_000))
     start, found = draw.randrange(low, high), []

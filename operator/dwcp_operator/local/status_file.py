@@ -22,7 +22,7 @@ _FIELDS = frozenset(field.alias or name for name, field in ClusterStatus.model_f
 def status_tree(
     file: ClusterFile, status: ClusterStatus, pids: Mapping[str, int], *, supervised: bool = True
 ) -> dict[str, Any]:
-    """The status with the cluster's name, process ids, and replicas that are no members."""
+    """The status with the cluster's name, process ids, and replicas that are not members."""
     tree, names = status.manifest(), {member.name for member in status.members}
     return {
         "cluster": file.name,
@@ -48,7 +48,7 @@ def write_status(
 
 
 def read_status(layout: Layout) -> ClusterStatus | None:
-    """What a supervisor wrote last; None when there is nothing that can be read."""
+    """The last status that a supervisor wrote, or None if it is missing or unreadable."""
     try:
         tree = msgspec.json.decode(layout.status.read_bytes(), type=dict[str, object])
         known = {key: value for key, value in tree.items() if key in _FIELDS and value is not None}
@@ -60,7 +60,7 @@ def read_status(layout: Layout) -> ClusterStatus | None:
 
 
 def forget_health(layout: Layout, file: ClusterFile) -> None:
-    """Keep what a new supervisor must remember, and not that the cluster was available."""
+    """Clear the cluster's health from the status, and keep what a new supervisor needs."""
     status = read_status(layout)
     if status is not None:
         members = tuple(m.model_copy(update={"ready": False}) for m in status.members)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from dwcp.wire.operations import Access
 
 Rights = Mapping[str, Access | None]
-"""By client; None stands for everything."""
+"""Rights by client. None means all rights."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 
 def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
-    """What f+1 of these reports say alike, of a cluster of n."""
+    """The values on which f+1 of these reports agree, in a cluster of n members."""
     enough = faulty_max(n) + 1
     active = [r for r in reports.values() if r.active]
     epochs = _said_by((r.epoch for r in reports.values()), enough)
@@ -83,7 +83,7 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
 
 
 def _median(values: Iterable[int | None], needed: int) -> int | None:
-    """The lower median of at least `needed` values; it lies between two that honest members say."""
+    """The lower median of at least `needed` values; it lies between two honest ones."""
     known = sorted(value for value in values if value is not None)
     return known[(len(known) - 1) // 2] if len(known) >= needed else None
 
@@ -137,7 +137,7 @@ def has_settled(known: Membership, reports: Mapping[str, Report]) -> bool:
 def good_members(
     names: Iterable[str], reports: Mapping[str, Report], agreed: Agreement
 ) -> set[str]:
-    """Members that vote in the agreed view and against which nothing is known.
+    """Members that vote in the agreed view and are not known to be faulty.
 
     One that has asked for a view, and has not entered it, does not vote.
     """

@@ -9,10 +9,10 @@ RETRY_MS_MAX: Final = 600_000
 
 
 def due_in_ms(every_ms: int | None, taken: int, failures: int, since_ms: int | None) -> int | None:
-    """Milliseconds until an attempt is due, 0 when it is now; None when none will be.
+    """Milliseconds until the next attempt: 0 if it is due, None if there will be none.
 
-    `since_ms` is the time since the last attempt ended, None before the first. A failed attempt
-    is made again after 10 s, doubling to 10 minutes, but never later than the next would be.
+    `since_ms` is the time since the last attempt ended, None before the first. A failed attempt is
+    retried after 10 s, doubling to 10 minutes, but never later than the next scheduled one.
     """
     if since_ms is None:
         return 0

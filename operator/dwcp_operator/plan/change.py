@@ -93,7 +93,7 @@ def change(desired: Desired, observed: Observed) -> Iterator[Step]:
         joining = [seen[name] for name in wanted.joining]
         yield from _advance(desired, wanted, observed, joining)
     else:
-        yield WaitFor(WaitReason.LEARNERS, wanted.joining)  # their names are being written down
+        yield WaitFor(WaitReason.LEARNERS, wanted.joining)  # their names are being saved
 
 
 def _advance(

@@ -2,9 +2,9 @@
 
 A member leaves at once if its volume is gone, if it is proven to lie, or if the user asks for it.
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
-quorum of the others: without one, a failed member cannot be told from one that is only unreachable.
-If all are well, members whose volumes have the wrong StorageClass are replaced one by one. If there
-are to be fewer members, those that do not vote leave first, then the newest.
+quorum of the others: without one, a failed member cannot be distinguished from one that is only
+unreachable. If all are healthy, members whose volumes have the wrong StorageClass are replaced one
+by one. If there are to be fewer members, those that do not vote leave first, then the newest.
 
 A member that fails while a new revision is rolled out stays: its successor would fail too.
 """

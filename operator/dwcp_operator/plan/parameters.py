@@ -65,7 +65,7 @@ def parameter_changes(before: Parameters, after: Parameters) -> Iterator[str]:
 
 
 def with_settings(desired: Desired, record: EpochRecord | None, spec: ClusterSpec) -> Desired:
-    """`desired` with what the record does not say yet; unchanged before there is a genesis."""
+    """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
     if record is None:
         return desired
     wanted = parameters_of(spec, record.parameters)

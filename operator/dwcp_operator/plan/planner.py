@@ -113,7 +113,7 @@ def _lacks_state(member: MemberObserved) -> bool:
 
 
 def _begin(desired: Desired, source: Source, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
-    """No genesis is stored: take over the one that members hold, or create it."""
+    """No genesis is stored: adopt the one that members hold, or create it."""
     holders = [m for m in members if m.genesis is not None]
     hashes = {m.genesis.hash for m in holders if m.genesis is not None}
     if len(hashes) > 1:

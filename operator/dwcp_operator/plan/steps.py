@@ -45,12 +45,12 @@ class ReportFault(Step):
 
 @dataclass(frozen=True, slots=True)
 class EnsureKeys(Action):
-    """Make what does not exist yet: cluster id, admin key, clients' keys, members' tokens."""
+    """Create if missing: cluster id, admin key, clients' keys, members' tokens."""
 
 
 @dataclass(frozen=True, slots=True)
 class CreateVolume(Action):
-    """Make the member's empty volume; its key is made on it by the member itself."""
+    """Create the member's empty volume. The member generates its own key there."""
 
     member: str
 
@@ -69,7 +69,7 @@ class CreateGenesis(Action):
 
 @dataclass(frozen=True, slots=True)
 class ServeBackup(Action):
-    """Serve the backup that the cluster begins from to its members."""
+    """Serve the members the backup from which the cluster is restored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class DropBackup(Action):
 
 @dataclass(frozen=True, slots=True)
 class AdoptGenesis(Action):
-    """Take over the genesis that this member holds, after checking its signatures."""
+    """Adopt the genesis that this member holds, after checking its signatures."""
 
     member: str
     hash: bytes
@@ -130,7 +130,7 @@ class AnnounceMembers(Action):
 
 @dataclass(frozen=True, slots=True)
 class OrderMembers(Action):
-    """Order, with the admin's key, that these be the members from the next epoch on."""
+    """Sign an order with the admin key that sets the members of the next epoch."""
 
     members: tuple[str, ...]
 
@@ -181,7 +181,7 @@ class ReportForeignVolume(ReportFault):
 
 @dataclass(frozen=True, slots=True)
 class ReportForeignGenesis(ReportFault):
-    """Members hold genesis records that differ, so that none can be taken over."""
+    """Members hold different genesis records, so none can be adopted."""
 
     members: tuple[str, ...]
 

@@ -1,4 +1,4 @@
-"""Who reaches a cluster and what they may do there, as fields of the resource."""
+"""The resource's fields for TLS, gateways and clients' rights."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class ClientAccess(Model):
 
 
 class GatewayUsers(Model):
-    """Users whom the gateways tell apart."""
+    """The gateways' individual users."""
 
     secret_name: SecretName
     """A Secret whose key `users` contains a line for each user, as `dwcp gateway-user` prints it.
@@ -135,18 +135,18 @@ def gateway_problem(
 
 
 def rotation_annotation(client: str) -> str:
-    """The annotation of the resource whose change asks for another key of this client."""
+    """The annotation that rotates this client's key when it changes."""
     return f"rotate-client.dwcp.dev/{client}"
 
 
 def rotations(annotations: Mapping[str, str], *clients: str) -> dict[str, str]:
-    """Those of the annotations that ask for other keys of these clients."""
+    """The key rotation annotations of these clients."""
     names = {rotation_annotation(client) for client in clients}
     return {name: value for name, value in annotations.items() if name in names}
 
 
 class AccessStatus(Model):
-    """What one client may do, as the members hold it."""
+    """One client's rights, as stored in the cluster."""
 
     client: str
     """The client's name."""

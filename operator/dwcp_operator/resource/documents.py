@@ -1,4 +1,4 @@
-"""What the resource says of documents: strategies that show conflicts; members hold rules."""
+"""The resource's fields for documents, and their conversion to the members' rules."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class ConflictStrategy(Model):
         return self
 
     def rule(self) -> StrategyRule:
-        """As members hold it."""
+        """Convert to the wire format."""
         return StrategyRule(
             document=self.document or self.prefix or "",
             match="Prefix" if self.document is None else "Name",
@@ -121,7 +121,7 @@ class Documents(Model):
         return self
 
     def settings(self) -> DocumentSettings:
-        """As members hold them."""
+        """Convert to the wire format."""
         days = self.keep_edits_days
         rules = tuple(strategy.rule() for strategy in self.strategies)
         return DocumentSettings(

@@ -1,7 +1,7 @@
-"""Which parts of mode detection are switched on, and on what share of the members.
+"""Feature flags for mode detection, each enabled on a percentage of the members.
 
-A part is local to a member, so that a share of them can have it first: a feature at 25 % of four
-members runs on one. What the members decide together, they decide alike whatever runs where.
+Each feature is local to a member, so it can be rolled out gradually: at 25 % of four members, it
+runs on one. All members reach the same decisions, whichever features they run.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Features(Model):
     administrator forces still wins."""
 
     def words(self, place: int, n: int) -> tuple[str, ...]:
-        """What the member in this place, from 0, of n has, in the words of the replica."""
+        """The replica's names for the features of the member at this position (from 0) of n."""
         return tuple(self._words(place, n))
 
     def _words(self, place: int, n: int) -> Iterator[str]:
@@ -53,10 +53,10 @@ class Features(Model):
             yield "first-protocol"
 
     def arguments(self, place: int, n: int) -> list[str]:
-        """What the command line of that member says more; nothing where all is as usual."""
+        """The member's extra command-line arguments. Empty with the default features."""
         words = self.words(place, n)
         return [] if words == USUAL else ["--features", ",".join(words) or "none"]
 
 
 USUAL = Features().words(0, 1)
-"""What a member has without any word about it."""
+"""The features that a member has by default."""

@@ -1,4 +1,4 @@
-"""Reads a manifest: YAML text in, a DWCPCluster out, or sentences that say what to write.
+"""Parses a YAML manifest into a DWCPCluster, with error messages that say how to fix it.
 
 YAML is composed into nodes first, so that every problem knows its line and a key that is
 given twice is refused instead of silently taken from the last place.
@@ -31,7 +31,7 @@ Location = tuple[str | int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong, where it stands, and what to write instead."""
+    """One error in a manifest: its location, and how to fix it."""
 
     sentence: str
     line: int | None = None
@@ -123,7 +123,7 @@ def _yaml_problem(error: yaml.YAMLError) -> Problem:
 
 
 def _ambiguities(node: yaml.Node, path: Location, visited: set[int]) -> Iterator[Problem]:
-    """Aliases, keys given twice and keys that are not text: what readers see differently."""
+    """Find what YAML parsers treat differently: aliases, duplicate keys and non-string keys."""
     line = node.start_mark.line + 1
     if id(node) in visited:
         yield Problem(f"{_dotted(path)} is a YAML alias: write the value out", line)
@@ -223,7 +223,7 @@ _SENTENCES: Final = {
     "string_too_long": "is too long: give at most {max_length} characters",
     "string_pattern_mismatch": "does not match {pattern}: copy it from the old cluster's status",
 }
-"""By pydantic's type of error; the fields are its context."""
+"""Messages by pydantic's error type. The placeholders come from the error's context."""
 
 
 def _sentence(details: ErrorDetails, location: Location) -> str:
@@ -236,7 +236,7 @@ def _sentence(details: ErrorDetails, location: Location) -> str:
     if kind == "literal_error":
         return f"{given} is not known: use {_choices(location)}"
     if kind in _SENTENCES:
-        # What is wrong with the whole says itself where, or names a field below with a dot.
+        # An error of a whole model names its own location, or a subfield with a leading dot.
         said = _SENTENCES[kind].format(**details.get("ctx", {}))
         return f"{given}{said}" if said.startswith(".") else f"{given} {said}".lstrip()
     return f"{given} does not do: {details['msg']}"

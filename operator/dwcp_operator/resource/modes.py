@@ -1,4 +1,4 @@
-"""How a cluster chooses its mode, as fields of the resource; what members hold is a ModePolicy."""
+"""The resource's fields for choosing the mode, and their conversion to a ModePolicy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _FIRST: Final[dict[str, Mode]] = {
     "Hybrid": "Hybrid",
     "Internet": "Internet",
 }
-"""The mode in which a cluster begins: one that measures begins where nothing is taken on trust."""
+"""The initial mode. A cluster that measures its network starts in the safest one."""
 
 
 class Modes(Model):
@@ -48,7 +48,7 @@ class Modes(Model):
     """How much data one measurement of a fast link's bandwidth may send, in KiB. 0 turns it off."""
 
     def policy(self, mode: str) -> ModePolicy:
-        """What the genesis says, for a cluster of this spec.mode."""
+        """The policy for the genesis of a cluster with this spec.mode."""
         return ModePolicy(
             detect=self.detection and mode == "Auto" and not self.pinned,
             first=_FIRST[mode],

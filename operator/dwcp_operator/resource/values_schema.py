@@ -37,12 +37,12 @@ def values_schema() -> Schema:
 
 
 def render() -> str:
-    """The schema as it stands in the chart."""
+    """The text of the chart's schema file."""
     return json.dumps(values_schema(), indent=2) + "\n"
 
 
 def _closed(node: Schema) -> Schema:
-    """A node without Kubernetes' own words, in which unknown fields are refused."""
+    """A schema node that refuses unknown fields and has no Kubernetes extensions."""
     out = {k: v for k, v in node.items() if not k.startswith("x-kubernetes") and k != "default"}
     if "properties" in node:
         out["properties"] = {name: _closed(child) for name, child in node["properties"].items()}

@@ -34,7 +34,7 @@ def cluster_status(
     access: tuple[AccessStatus, ...] = (),
     failing: Mapping[str, str] | None = None,
 ) -> ClusterStatus:
-    """The whole status, besides what only the platform knows.
+    """The whole status, except for platform-specific fields.
 
     `before` is the last one, `now` the time (RFC 3339); `failing` says since when members fail.
     """
@@ -92,7 +92,7 @@ def _mode(mode: str | None) -> Mode | None:
 
 
 def _role(mode: str | None, *, leads: bool) -> Literal["primary", "backup", "leader", "follower"]:
-    """The protocol's own word."""
+    """The member's role, in the protocol's own terms."""
     if mode in ("Datacenter", "Hybrid"):
         return "leader" if leads else "follower"
     return "primary" if leads else "backup"

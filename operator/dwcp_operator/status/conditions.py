@@ -89,7 +89,7 @@ class Situation:
     steps: tuple[Step, ...]
     agreed: Agreement
     good: tuple[str, ...]
-    """Members that vote in the agreed view and against which nothing is known."""
+    """Members that vote in the agreed view and are not known to be faulty."""
 
     @property
     def n(self) -> int:
@@ -108,7 +108,7 @@ class Situation:
 
 
 def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> Situation:
-    """Look at what is seen, once."""
+    """Evaluate an observation once for all conditions."""
     reports = verified_reports(observed)
     agreed = agreement(reports, len(desired.members))
     good = good_members(desired.members, reports, agreed)

@@ -66,7 +66,7 @@ def with_failing(
 
 
 def _ms_between(since: str, now: str, watched_s: float, after_s: float) -> int:
-    """Milliseconds that a member has been failing; what is remembered counts after the grace."""
+    """Milliseconds that a member has been failing. Stored times count after GRACE_S."""
     span_s = _seconds_between(since, now)
     believed_s = span_s if watched_s >= after_s else min(span_s, watched_s)
     return max(0, int(believed_s * 1000))

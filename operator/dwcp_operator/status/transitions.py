@@ -98,7 +98,7 @@ def _condition(old: Condition | None, new: Condition) -> Transition | None:
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
     if old is None and kind == "Normal":
-        return None  # a new cluster that is not at risk is no news
+        return None  # don't report that a new cluster is not at risk
     if old is None and new.type == "Available":
         return None  # the cluster is still being created
     return Transition(reason, f"{new.reason}: {new.message}", kind)

@@ -1,1 +1,1 @@
-"""etcd v3's messages: *.proto here, and what `make generate` makes of them."""
+"""etcd v3's messages: the *.proto files, and the code that `make generate` creates from them."""

@@ -1,4 +1,4 @@
-"""How many members an eviction must leave."""
+"""The disruption budget: how many members must remain after an eviction."""
 
 from __future__ import annotations
 

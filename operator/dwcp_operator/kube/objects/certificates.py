@@ -8,7 +8,7 @@ from dwcp_operator.resource.access import Tls
 
 
 def members(subject: Subject) -> Object:
-    """One certificate for all members, whose names it covers as they come and go."""
+    """One certificate that covers the names of all current and future members."""
     tls = subject.cluster.spec.tls
     assert tls is not None, "asked for"
     hosts = (

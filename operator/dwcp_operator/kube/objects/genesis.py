@@ -11,8 +11,9 @@ RECORDS = "epochs.msgpack"
 
 
 def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -> Object:
-    """The immutable ConfigMap with the record and the admin's signature, and, of a cluster that is
-    adopted, the records of its later epochs.
+    """The immutable ConfigMap with the genesis record and the admin's signature.
+
+    For an adopted cluster, it also contains the records of later epochs.
 
     It is created, never updated: the API server lets exactly one creation succeed.
     """

@@ -79,21 +79,21 @@ class Subject:
 
     @property
     def account(self) -> str:
-        """The members' ServiceAccount, which may do nothing."""
+        """The members' ServiceAccount. It has no permissions and no token."""
         return f"{self.name}-member"
 
     @property
     def admin_secret(self) -> str:
-        """Keeps the key that signs the genesis; kept and removed as the volumes are."""
+        """The Secret with the key that signs the genesis. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-admin"
 
     @property
     def client_keys_secret(self) -> str:
-        """Keeps the first clients' keys; kept and removed as the volumes are."""
+        """The Secret with the initial clients' keys. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-clients"
 
     def client_key_secret(self, client: str) -> str:
-        """Keeps the key of a client that came after the genesis; as the volumes are."""
+        """The Secret with the key of a client added after genesis. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-key-{client}"
 
     @property
@@ -108,7 +108,7 @@ class Subject:
 
     @property
     def restore_name(self) -> str:
-        """The Pod and the Service that serve the backup which the cluster begins from."""
+        """The Pod and the Service that serve the backup from which the cluster is restored."""
         return f"{self.name}-restore"
 
     @property

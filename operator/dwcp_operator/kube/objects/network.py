@@ -57,7 +57,7 @@ def network_policy(subject: Subject) -> Object:
 
 
 def account(subject: Subject) -> Object:
-    """The members' ServiceAccount: without rights, and without a token."""
+    """The members' ServiceAccount. It has no permissions and no token."""
     return {
         "apiVersion": "v1",
         "kind": "ServiceAccount",

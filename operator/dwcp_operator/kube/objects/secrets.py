@@ -51,20 +51,20 @@ def admin(subject: Subject, seed: bytes) -> Object:
 
 
 def client_keys(subject: Subject, seeds: Mapping[str, bytes]) -> Object:
-    """The clients' keys by name: kept as long as the volumes, which nobody else can write to."""
+    """The clients' keys by name. Kept with the volumes, whose data only they can change."""
     metadata = _asked_for(subject, subject.client_keys_secret, *seeds)
     data = {f"{name}.key": key_text(seed) for name, seed in seeds.items()}
     return _secret(metadata, data, immutable=True)
 
 
 def client_key(subject: Subject, client: str, seed: bytes) -> Object:
-    """The key of a client that came later, or another one for a client: kept like the others'."""
+    """The key of a later client, or a rotated key. Kept like the other clients' keys."""
     metadata = _asked_for(subject, subject.client_key_secret(client), client)
     return _secret(metadata, {CLIENT_KEY: key_text(seed)}, immutable=True)
 
 
 def _asked_for(subject: Subject, name: str, *clients: str) -> Object:
-    """Metadata of a Secret with keys: they are what the resource's annotations ask for now."""
+    """Metadata of a Secret with keys. It records the resource's current rotation annotations."""
     asked = rotations(subject.cluster.metadata.annotations, *clients)
     metadata = subject.reclaimed_metadata(name)
     return {**metadata, "annotations": asked} if asked else metadata
@@ -99,14 +99,14 @@ def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
 
 
 def certificate(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
-    """A certificate with its key and authority, in the shape of cert-manager."""
+    """A certificate with its key and authority, in cert-manager's layout."""
     return _secret(subject.metadata(name), data, immutable=False, kind="kubernetes.io/tls")
 
 
 def client_patch(
     found: Mapping[str, Any], wanted: Mapping[str, bytes], made_for: Mapping[str, str] | None = None
 ) -> Object | None:
-    """A merge patch that adds what is wanted and differs; None when there is nothing to do.
+    """A merge patch with the missing or changed data, or None if there is none.
 
     Secrets that an earlier operator made cannot be changed, and stay as they are.
     """
