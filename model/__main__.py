@@ -50,15 +50,18 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--without", metavar="RULE", choices=REMOVED, help="switch off a rule and show what breaks"
     )
-    parser.add_argument("--terms", type=int, help="check one epoch with so many terms")
+    parser.add_argument("--terms", type=int, help="check one epoch with this many terms")
     parser.add_argument(
-        "--entries", type=int, default=2, help="... and logs of so many entries (2)"
+        "--entries", type=int, default=2, help="... and logs of this many entries (2)"
     )
     parser.add_argument("--f", type=int, default=1, help="... and 3f+1 members (1)")
     parser.add_argument("--crash", action="store_true", help="... of which none lies")
     parser.add_argument("--pbft", action="store_true", help="... that run PBFT instead of Raft")
     parser.add_argument(
-        "--states", type=int, default=STATES_MAX, help=f"stop after so many states ({STATES_MAX:,})"
+        "--states",
+        type=int,
+        default=STATES_MAX,
+        help=f"stop after this many states ({STATES_MAX:,})",
     )
     return parser.parse_args()
 

@@ -71,7 +71,7 @@ def lead_on(state: State) -> Steps:
         log = member.log[:-ENTRY] + f"{term}B"
         new = member._replace(log=log, acks=rules.signed(member.acks, log))
         yield (
-            f"Member {index + 1} restarts, leads on, and appends {show(log)}.",
+            f"Member {index + 1} restarts, keeps leading, and appends {show(log)}.",
             state.change(index, new),
         )
 

@@ -171,7 +171,7 @@ class HandOver:
             return f"Epoch {state.epoch} never has a quorum that is READY."
         old = [node for node in end.nodes if node.holds >= 0 and is_old(end, node)]
         if not all(self.may_leave(silent, node) for node in old):
-            return "An old member waits for ever."
+            return "An old member waits forever."
         return None
 
     def settle(self, state: State) -> State:

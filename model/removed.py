@@ -102,7 +102,7 @@ REMOVED = {
     # changes of members
     "ready-with-state": Removed("old members leave before the new ones hold the state", hand_over),
     "old-members-wait": Removed("old members leave at once: the state is lost", hand_over),
-    "any-later-epoch-is-enough": Removed("an old member waits for ever", hand_over),
+    "any-later-epoch-is-enough": Removed("an old member waits forever", hand_over),
 }
 
 

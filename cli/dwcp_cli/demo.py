@@ -373,7 +373,7 @@ def demo(file: Path) -> None:
         raise click.exceptions.Exit(1)
     width = max(len(what) for what, _ in rows)
     click.echo("\n" + "\n".join(f"{what.ljust(width)}  {figures}" for what, figures in rows))
-    click.echo(f"\nAll of it was checked, in {time.monotonic() - began:.0f} s.")
+    click.echo(f"\nAll checks passed in {time.monotonic() - began:.0f} s.")
 
 
 def _with_fixed_mode(file: Path, root: Path) -> Path:

@@ -38,7 +38,7 @@ def change_fault(chain: RecordChain, names: Sequence[str], ready: Collection[str
         return "a member is named twice"
     if members_problem(n, record.trust) is not None:
         want = "1, 3 or 5" if record.trust == "Crash" else "4, 7, 10, ..."
-        return f"{n} members are not allowed under {record.trust} trust: it takes {want}"
+        return f"{n} members are not allowed under {record.trust} trust: use {want}"
     used = {m.name for one in chain.records for m in one.members}
     if reused := sorted((set(names) - set(present)) & used):
         return f"the name {reused[0]} was used before: names are never used again"

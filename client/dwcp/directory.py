@@ -57,7 +57,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> Found:
             "or name the right directory"
         ) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
-        raise errors.BadCluster(f"the cluster in {directory} can not be read: {error}") from None
+        raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     return Found(genesis, key, authority, directory / DOCUMENTS_FILE, records)
 
 
@@ -91,7 +91,7 @@ def trust_in(directory: Path) -> Trust:
     try:
         authority = _authority(directory / AUTHORITY_FILE)
     except OSError as error:
-        raise errors.BadCluster(f"ca.crt in {directory} can not be used: {error}") from None
+        raise errors.BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
     return pinned if authority is None else lambda _member: authority
 
 

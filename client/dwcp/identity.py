@@ -40,7 +40,7 @@ class Ed25519Signer:
         try:
             text = path.read_text(encoding="ascii").strip()
         except FileNotFoundError:
-            raise KeyFileError(f"no key file at {path}: was the cluster made here?") from None
+            raise KeyFileError(f"no key file at {path}: was the cluster created here?") from None
         try:
             seed = bytes.fromhex(text)
         except ValueError:

@@ -410,7 +410,7 @@ class WatchCore:
                 claims.ahead_bytes -= len(told[1])
             truth = None if data is None else (revision, data)
             if not _agree(told, truth) and (told is not None or claims.whole >= revision):
-                what = f"told other events than f+1 others did, up to revision {revision}"
+                what = f"reported different events than f+1 others, up to revision {revision}"
                 self._convict(member, what)
 
     def _check_compacted(self, watch: _Watch) -> None:

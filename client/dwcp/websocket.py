@@ -98,7 +98,7 @@ class WebSocket(asyncio.Protocol):
         assert self._transport is not None, "connected"
         shown = self._transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         if hashlib.sha256(shown).digest() != certificate:
-            raise WrongCertificate("it shows another TLS certificate than its record names")
+            raise WrongCertificate("its TLS certificate differs from the one in its record")
 
     async def _upgrade(self) -> None:
         self._core.send_request(self._core.connect())

@@ -51,7 +51,7 @@ def test_the_demo_shows_what_it_says_and_leaves_nothing(tmp_path: Path) -> None:
         "liar leads, lies",
         "liar deposed",
         "nobody deceived",
-        "All of it was checked",
+        "All checks passed",
     ):
         assert shown in done.stdout, done.stdout
     assert " 0 wrong" in done.stdout

@@ -369,7 +369,7 @@ def test_a_directory_without_a_cluster_says_what_to_do(tmp_path: Path) -> None:
         Client.from_directory(tmp_path / "nothing")
     made = directory(tmp_path, Members())
     (made / "genesis.msgpack").write_bytes(b"rubbish")
-    with pytest.raises(errors.BadCluster, match="can not be read"):
+    with pytest.raises(errors.BadCluster, match="cannot be read"):
         Client.from_directory(made)
     directory_2 = tmp_path / "two"
     directory_2.mkdir()

@@ -170,7 +170,7 @@ def check_refusal(error: ManifestError) -> None:
     for problem in error.problems:
         assert problem.sentence.startswith(("spec", "metadata")), problem.sentence
         assert problem.line is not None
-        assert "does not do:" not in problem.sentence, problem.sentence
+        assert "is invalid:" not in problem.sentence, problem.sentence
 
 
 def check_accepted(cluster: DWCPCluster, counted: Callable[[str], None]) -> None:

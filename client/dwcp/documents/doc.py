@@ -131,7 +131,7 @@ class Doc:
         except TimeoutError:
             raise errors.TimedOut(
                 f"not within {timeout_ms / 1000:g} s: {self._owner.f + 1} {what} "
-                f"({self._owner.standing()}). What was edited is kept and sent again"
+                f"({self._owner.standing()}). The edits are kept and will be sent again"
             ) from None
         finally:
             self._owner.unlisten(self.name, event)

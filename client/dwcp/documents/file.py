@@ -209,7 +209,7 @@ def _faults(path: Path) -> Iterator[None]:
         yield
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
-            raise DocumentFileFull(f"no room for documents in {path}") from error
+            raise DocumentFileFull(f"no disk space for documents in {path}") from error
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
     except (msgspec.DecodeError, OSError) as error:
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error

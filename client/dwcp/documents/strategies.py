@@ -63,7 +63,7 @@ def _strategy(rule: StrategyRule, authors: Mapping[str, bytes], problems: list[s
     if rule.strategy == "Priority":
         known = {authors[r.client]: r.priority for r in rule.priorities if r.client in authors}
         problems += [
-            f"Priority names {ranked.client!r}, which is no client of this cluster"
+            f"Priority names {ranked.client!r}, which is not a client of this cluster"
             for ranked in rule.priorities
             if ranked.client not in authors
         ]

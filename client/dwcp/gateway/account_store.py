@@ -96,7 +96,7 @@ class AccountStore:
             if done.succeeded:
                 self.accounts = after
                 return done.revision
-        raise errors.TimedOut("others change users and roles all the time: try again")
+        raise errors.TimedOut("too many concurrent changes of users and roles: try again")
 
     def _stored(self, name: str) -> str:
         user = self.accounts.users.get(name)

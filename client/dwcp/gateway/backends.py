@@ -133,7 +133,7 @@ async def open_backends(
                 data_dir, documents=False, key_file=f"{CLIENTS}/{file.name}"
             )
         except errors.BadCluster as error:  # the client was revoked, so nobody can act as it
-            _log.warning("%s is of no use: %s", file, error)
+            _log.warning("%s cannot be used: %s", file, error)
             continue
         clients[file.stem] = await stack.enter_async_context(client)
     logins = Logins(users, clients, token_secret(own, signer))

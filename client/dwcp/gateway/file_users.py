@@ -37,7 +37,7 @@ _WRITES: Final = (False, True, True)
 
 async def users(backend: Backend, _m: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """Auth.UserList."""
-    assert backend.logins is not None, "it is asked with a file only"
+    assert backend.logins is not None, "only called with a user file"
     names = [name for name in backend.logins.users() if name != ANYBODY]
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
@@ -50,7 +50,7 @@ async def roles(backend: Backend, _m: pb.AuthRoleListRequest) -> pb.AuthRoleList
 
 async def user(backend: Backend, m: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Auth.UserGet: the role of its client, and root if that is an administrator."""
-    assert backend.logins is not None, "it is asked with a file only"
+    assert backend.logins is not None, "only called with a user file"
     found = backend.logins.users().get(m.name)
     client = "" if found is None else found.client
     header, access = await _access(backend, _key(backend, client, NO_USER))
@@ -81,7 +81,7 @@ async def grant(
     key = _key(backend, m.name, NO_ROLE)
     _, access = await _access(backend, key)
     if access is None:
-        raise errors.Refused(errors.FAILED_PRECONDITION, f"{m.name} may do everything already")
+        raise errors.Refused(errors.FAILED_PRECONDITION, f"{m.name} already has all permissions")
     kept = (one for one in access.grants if not _same(one, made.key, made.range_end))
     header = await _change(backend, key, Access(access.admin, (*kept, made)))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(header.revision))

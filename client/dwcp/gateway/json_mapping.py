@@ -62,7 +62,7 @@ def decode_first(body: bytes) -> tuple[list[Json], bytes]:
         except RecursionError:
             raise BadMessageError("the body is not JSON: it is nested too deeply") from None
         if not isinstance(one, dict):
-            raise BadMessageError("the body is not of JSON objects")
+            raise BadMessageError("the body is not a sequence of JSON objects")
         found.append(one)
     return found, text[at:].encode("utf-8", errors="surrogateescape")
 
@@ -78,7 +78,7 @@ def message_of(kind: type[_Message], found: Json) -> _Message:
         ArithmeticError,
         RecursionError,
     ) as error:
-        raise BadMessageError(f"the body is no {kind.__name__}: {error}") from None
+        raise BadMessageError(f"the body is not a valid {kind.__name__}: {error}") from None
 
 
 def json_of(message: Message) -> Json:

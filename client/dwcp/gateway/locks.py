@@ -121,7 +121,7 @@ async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tupl
     created = header.revision
     if not done.succeeded:
         (found,) = done.responses
-        assert isinstance(found, RangeResponse), "what was asked"
+        assert isinstance(found, RangeResponse), "the result matches the request"
         created = found.kvs[0].create_revision
         if found.kvs[0].value != value:
             same = _created(key, created)

@@ -56,7 +56,7 @@ def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
         user = User(*line.strip().split(":"))
         problem = _problem(user, clients)
         if problem is None and user.name in found:
-            problem = "is there twice: keep one line"
+            problem = "is listed twice: keep one line"
         if problem is not None:
             raise BadUsersError(f"line {number}: {user.name!r} {problem}")
         found[user.name] = user
@@ -65,11 +65,11 @@ def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
 
 def _problem(user: User, clients: Collection[str]) -> str | None:
     if _NAME.fullmatch(user.name) is None:
-        return "is no name: use up to 128 characters without colons and spaces"
+        return "is not a valid name: use up to 128 characters without colons and spaces"
     if user.client not in clients:
-        return f"acts as {user.client!r}, whose key is not here: use one of {', '.join(clients)}"
+        return f"acts as {user.client!r}, whose key is missing: use one of {', '.join(clients)}"
     if user.name == ANYBODY and user.password:
-        return "stands for everybody else, who has no password"
+        return "stands for all other users and cannot have a password"
     try:
         if user.password:
             check_hash(user.password)
@@ -102,7 +102,7 @@ class Logins:
                 self._stamp = stamp
                 self._users = read_users(self._file.read_text("utf-8"), self._clients)
         except (BadUsersError, OSError, UnicodeDecodeError) as error:
-            _log.error("%s can not be used, users stay as they were: %s", self._file, error)
+            _log.error("%s cannot be used, keeping the previous users: %s", self._file, error)
         return self._users
 
     def client_of(self, token: str, common_name: str) -> str:

@@ -22,28 +22,30 @@ class GatewayMetrics:
         )
         self.seconds = Histogram(
             "dwcp_gateway_seconds",
-            "From a request's arrival to its answer.",
+            "Time from a request's arrival to its answer.",
             ("path",),
             buckets=_SECONDS,
             registry=self.registry,
         )
         self.liars = Gauge(
-            "dwcp_gateway_liars", "Replicas proven to have lied to it.", registry=self.registry
+            "dwcp_gateway_liars",
+            "Replicas proven to have lied to the gateway.",
+            registry=self.registry,
         )
         self.connected = Gauge(
             "dwcp_gateway_replicas_connected",
-            "Replicas it is connected to.",
+            "Replicas connected to the gateway.",
             registry=self.registry,
         )
         self.refused = Gauge(
             "dwcp_gateway_replies_refused",
-            "What replicas sent that did not count, by reason.",
+            "Dropped messages from replicas, by reason.",
             ("reason",),
             registry=self.registry,
         )
         self.reads = Gauge(
             "dwcp_gateway_reads",
-            "Reads that were to skip the log, by how they ended.",
+            "Reads that tried to bypass the log, by outcome.",
             ("ended",),
             registry=self.registry,
         )

@@ -46,13 +46,13 @@ def matches(password: str, stored: str) -> bool:
     """Check a password. A wrong one takes equally long. Raises NoHashError."""
     found = _FORM.fullmatch(stored)
     if found is None:
-        raise NoHashError("is no password hash: make one with `dwcp gateway-user`")
+        raise NoHashError("is not a password hash: create one with `dwcp gateway-user`")
     n, r, p = (int(number) for number in found.groups()[:3])
     try:
         salt, wanted = _bytes(found[4]), _bytes(found[5])
         return hmac.compare_digest(_scrypt(password, salt, n, r, p), wanted)
     except (ValueError, binascii.Error) as error:
-        raise NoHashError(f"is no password hash: {error}") from None
+        raise NoHashError(f"is not a password hash: {error}") from None
 
 
 def _scrypt(password: str, salt: bytes, n: int, r: int, p: int) -> bytes:

@@ -65,4 +65,4 @@ def describe_network(
         None if loss_ppm is None else f"loss {loss_ppm / 10_000:.2f} %",
         None if bandwidth_kbps is None else f"bandwidth {bandwidth_kbps / 1000:.1f} Mbps",
     )
-    return ", ".join(filter(None, known)) or "nothing of the network is known"
+    return ", ".join(filter(None, known)) or "no network measurements"

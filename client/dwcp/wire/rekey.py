@@ -84,9 +84,9 @@ def shown_fault(
         return "it answers another request"
     number = record.member_named(shown.member)
     if number is None:
-        return f"{shown.member} is no member of epoch {record.epoch}"
+        return f"{shown.member} is not a member of epoch {record.epoch}"
     if any(shown.identity == member.identity for member in record.members):
-        return "its next key is a member's present one"
+        return "its next key is already a member's key"
     signed = shown.signing_bytes(scope)
     if not verifier.verify(record.members[number].identity, signed, shown.sig):
         return "the present key's signature on the next one does not verify"

@@ -112,7 +112,7 @@ class Genesis:
         """
         assert self.signed is not None, "signatures come after the record"
         if returned.record.hash() != self.signed.record.hash():
-            raise StoreError("a member returned another genesis than the one that is stored")
+            raise StoreError("a member returned a genesis that differs from the stored one")
         pairs = zip(self.signed.member_sigs, returned.member_sigs, strict=True)
         joined = tuple(old or new for old, new in pairs)
         self.signed = msgspec.structs.replace(self.signed, member_sigs=joined)
@@ -131,7 +131,7 @@ class Genesis:
             origin=self.origin,
         )
         problem = check_genesis(signed, Ed25519Verifier())
-        assert problem is None, f"made a genesis that does not hold: {problem}"
+        assert problem is None, f"created an invalid genesis: {problem}"
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
@@ -207,7 +207,7 @@ class Genesis:
         """Why a genesis record is not this cluster's, as a clause; None when it is."""
         metadata, cluster_id = self._platform.cluster.metadata, self._platform.cluster_id
         if found.cluster_id.hex() != cluster_id:
-            return f"it is of cluster id {found.cluster_id.hex()}, not {cluster_id}"
+            return f"it has cluster id {found.cluster_id.hex()}, not {cluster_id}"
         if (found.cluster, found.namespace) != (metadata.name, metadata.namespace):
             return f"it is of {found.namespace}/{found.cluster}"
         if any(not m.name.startswith(f"{metadata.name}-") for m in found.members):

@@ -82,12 +82,12 @@ class Probe:
         answer = await self._request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
         signature = answer.headers.get("DWCP-Signature")
         if answer.status != 200:
-            raise ProbeError(f"{self.name} answered its status with {answer.status}")
+            raise ProbeError(f"{self.name} answered the status request with {answer.status}")
         if signature is None:
             return None
         number = record.member_named(self.name)
         if number is None:
-            raise ProbeError(f"{self.name} is no member of epoch {record.epoch}")
+            raise ProbeError(f"{self.name} is not a member of epoch {record.epoch}")
         message = scope_of(genesis, genesis).signing_bytes("status", nonce + answer.body)
         key = record.members[number].identity
         if not Ed25519Verifier.check(key, message, _base64(signature)):
@@ -98,7 +98,7 @@ class Probe:
         """Fetch its epoch records after `after`, unverified. Raises ProbeError."""
         answer = await self._request("GET", f"/dwcp/v1/epochs?from={after}")
         if answer.status != 200:
-            raise ProbeError(f"{self.name} answered its epochs with {answer.status}")
+            raise ProbeError(f"{self.name} answered the epochs request with {answer.status}")
         try:
             return _decode_records(answer.body).records
         except msgspec.DecodeError as error:
@@ -140,7 +140,7 @@ class Probe:
         """
         answer = await self._request("GET", "/dwcp/v1/identity")
         if answer.status != 200:
-            raise ProbeError(f"{self.name} answered its identity with {answer.status}")
+            raise ProbeError(f"{self.name} answered the identity request with {answer.status}")
         try:
             shown = _decode_identity(answer.body)
         except msgspec.DecodeError as error:
@@ -162,7 +162,7 @@ class Probe:
         if answer.status == 404:
             return None
         if answer.status != 200:
-            raise ProbeError(f"{self.name} answered its genesis with {answer.status}")
+            raise ProbeError(f"{self.name} answered the genesis request with {answer.status}")
         return checked_genesis(self.name, answer.body)
 
     async def deliver(self, signed: SignedGenesis, token: bytes | None) -> SignedGenesis:
@@ -224,7 +224,7 @@ async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes
     said = await asyncio.gather(*(post(name, probe) for name, probe in probes.items()))
     refusals = [refusal for refusal in said if refusal is not None]
     if len(refusals) == len(said):
-        raise ProbeError(f"no member takes the order: {'; '.join(refusals)}")
+        raise ProbeError(f"no member accepts the order: {'; '.join(refusals)}")
 
 
 async def next_key(probe: Probe, genesis: EpochRecord, record: EpochRecord, admin: Signer) -> bytes:
@@ -237,7 +237,7 @@ async def next_key(probe: Probe, genesis: EpochRecord, record: EpochRecord, admi
     try:
         shown = _decode_next_key(await probe.ask("/dwcp/v1/keys", msgspec.msgpack.encode(request)))
     except ProbeError as error:
-        raise ProbeError(f"{probe.name} makes no key: {error}") from None
+        raise ProbeError(f"{probe.name} did not create a key: {error}") from None
     except msgspec.DecodeError as error:
         raise ProbeError(f"{probe.name} shows a key that cannot be read: {error}") from None
     problem = shown_fault(record, scope, request, shown, Ed25519Verifier())

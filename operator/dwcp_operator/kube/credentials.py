@@ -71,5 +71,5 @@ def _key(text: bytes | None, where: str) -> Ed25519Signer:
         return Ed25519Signer(bytes.fromhex((text or b"").decode("ascii").strip()))
     except ValueError:
         raise StoreError(
-            f"the Secret {where} holds no key where one should be: restore it"
+            f"the Secret {where} holds no key, or an invalid one: restore it"
         ) from None

@@ -137,7 +137,7 @@ class Gateways:
         body = build.deployment(subject, asked, self._settings, annotations)
         await self._writer.ensure(snapshot, body)
         if is_new:
-            note = f"{asked.replicas} gateways are made: {build.endpoint(subject)}"
+            note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(subject, EventReason.GATEWAY_MADE, note)
 
     # --- certificates ----------------------------------------------------------------------------

@@ -60,7 +60,7 @@ class Extras:
                 if since is None:
                     needed, reason = _NEEDED[kind]
                     note = (
-                        f"no {kind.kind} is made: the API server does not know "
+                        f"no {kind.kind} is created: the API server does not know "
                         f"{kind.api_version}; install {needed}"
                     )
                     await self._events.post(snapshot.subject, reason, note, kind="Warning")

@@ -239,7 +239,7 @@ def _sentence(details: ErrorDetails, location: Location) -> str:
         # An error of a whole model names its own location, or a subfield with a leading dot.
         said = _SENTENCES[kind].format(**details.get("ctx", {}))
         return f"{given}{said}" if said.startswith(".") else f"{given} {said}".lstrip()
-    return f"{given} does not do: {details['msg']}"
+    return f"{given} is invalid: {details['msg']}"
 
 
 def _dotted(location: Location) -> str:

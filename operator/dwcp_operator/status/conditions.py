@@ -189,7 +189,7 @@ def _available(seen: Situation) -> Verdict:
     what = (
         f"{votes}, {need} are needed: see members; docs/how-to/backup.md says what to do when they"
     )
-    return "False", Reason.QUORUM_LOST, f"{what} are gone for good"
+    return "False", Reason.QUORUM_LOST, f"{what} are permanently lost"
 
 
 _ASLEEP = "spec.hibernate is true: the members are stopped, and their volumes are kept"
@@ -228,7 +228,7 @@ def _progressing(seen: Situation) -> Verdict:
     settled, reason, why = _mode_settled(seen)
     if settled == "False":  # after a fail-over, the members return to Raft by themselves
         return "True", reason, why
-    return "False", Reason.SETTLED, "everything is as the resource asks"
+    return "False", Reason.SETTLED, "the cluster matches the resource"
 
 
 def _degraded(seen: Situation) -> Verdict:
@@ -306,7 +306,7 @@ def _trouble(step: Step) -> tuple[Reason, str] | None:
         case steps.ReportRollFailed(member, revision):
             return Reason.ROLL_FAILED, (
                 f"{member} did not come back with revision {revision} in time, and no other member "
-                "is taken down for it: its log says why. Change the spec back or mend it; "
+                "is taken down for it: its log says why. Change the spec back or fix it; "
                 "spec.upgrade.rollback goes back by itself"
             )
         case steps.ReportStopped(member, code):
@@ -324,9 +324,13 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     if seen.sleeps:
         return "Unknown", Reason.HIBERNATED, _ASLEEP
     if spare < 0:
-        return "True", Reason.QUORUM_LOST, f"{-spare} more members must vote before writes go on"
+        return "True", Reason.QUORUM_LOST, f"{-spare} more members must vote before writes resume"
     if spare == 0:
-        return "True", Reason.NO_SPARE, "one member less would stop writes: restart none"
+        return (
+            "True",
+            Reason.NO_SPARE,
+            "losing one more member would stop writes: do not restart any",
+        )
     return "False", Reason.SPARE, f"{spare} more members can be lost before writes stop"
 
 
@@ -341,11 +345,11 @@ def _byzantine_fault(seen: Situation) -> Verdict:
             "False",
             Reason.NO_LIES_TOLERATED,
             (
-                "spec.trust is Crash: no lies are tolerated. No member is shown to lie; one that "
+                "spec.trust is Crash: no lies are tolerated. No member is proven to lie; one that "
                 "does can undo what was answered"
             ),
         )
-    return "False", Reason.NO_EVIDENCE, "no member is shown to lie"
+    return "False", Reason.NO_EVIDENCE, "no member is proven to lie"
 
 
 def _mode_settled(seen: Situation) -> Verdict:

@@ -23,7 +23,7 @@ _ACTIVITIES: Final[dict[type[Step], str]] = {
     steps.InviteMember: "inviting {0}",
     steps.AnnounceMembers: "announcing the next members",
     steps.OrderMembers: "changing the members to {0}",
-    steps.RemoveMember: "stopping {0}, which is no member",
+    steps.RemoveMember: "stopping {0}, which is not a member",
     steps.ChangeKey: "changing the key of {0}",
 }
 _WAITS: Final[dict[WaitReason, str]] = {

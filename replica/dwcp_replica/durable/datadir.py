@@ -379,7 +379,7 @@ def _merge(stored: SignedGenesis, signed: SignedGenesis) -> SignedGenesis:
     if stored.record != signed.record:
         raise GenesisConflict(
             f"another genesis is stored here already ({stored.record.hash().hex()[:16]}, offered "
-            f"{signed.record.hash().hex()[:16]}): a member belongs to one cluster for ever"
+            f"{signed.record.hash().hex()[:16]}): a member belongs to one cluster forever"
         )
     if len(signed.member_sigs) != len(stored.member_sigs):
         raise GenesisConflict("the offered genesis has a different number of signatures")

@@ -449,7 +449,7 @@ class Simulation:
     def _stuck(self) -> str:
         standings = [_describe(host) for host in self.hosts if not host.gone]
         left = [f"{c.name} waits for {c.waiting}" for c in self.clients]
-        left += [f"{host.name} can not retire" for host in self._leaving()]
+        left += [f"{host.name} cannot retire" for host in self._leaving()]
         return (
             f"not settled at {self.world.now_ms} ms, after {self.world.steps} steps: "
             f"{'; '.join(left + standings)}"

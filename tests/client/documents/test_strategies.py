@@ -60,7 +60,7 @@ def test_priority_finds_authors_by_the_names_of_clients() -> None:
     strategy = chosen.strategies.of("notes", ("title",))
     assert isinstance(strategy, Priority)
     assert strategy.resolve(conflict("ours", "theirs")) == "ours"
-    assert chosen.problems == ["Priority names 'nobody', which is no client of this cluster"]
+    assert chosen.problems == ["Priority names 'nobody', which is not a client of this cluster"]
 
 
 def test_an_expression_from_the_resource_resolves_and_is_counted() -> None:

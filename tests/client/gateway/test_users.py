@@ -141,7 +141,7 @@ async def test_the_file_is_followed_and_a_new_password_ends_tokens(
         with caplog.at_level(logging.ERROR):
             here.users.write_text("ann:nobody:")
             assert await here.put("web/a", ann) == (200, "")
-        assert "whose key is not here" in caplog.text
+        assert "whose key is missing" in caplog.text
         here.users.write_text(f"ann:web:{hash_password('other')}\n*:deploy:\n")
         for token in (ann, boss):
             assert await here.put("web/a", token) == (401, NO_TOKEN)
@@ -228,12 +228,12 @@ async def test_a_token_ends_and_another_gateway_with_the_same_key_knows_it(tmp_p
     ("text", "message"),
     [
         ("ann", "line 1 is not NAME:CLIENT:HASH"),
-        ("\nann:other:", "line 2: 'ann' acts as 'other', whose key is not here: use one of web"),
+        ("\nann:other:", "line 2: 'ann' acts as 'other', whose key is missing: use one of web"),
         ("ann:web:secret", "dwcp gateway-user"),
-        ("ann:web:scrypt$3$8$5$" + "a" * 22 + "$" + "a" * 43, "is no password hash"),
-        pytest.param(f"*:web:{SECRET}", "has no password", id="a password for everybody"),
-        ("ann:web:\nann:web:", "line 2: 'ann' is there twice"),
-        ("a b:web:", "is no name"),
+        ("ann:web:scrypt$3$8$5$" + "a" * 22 + "$" + "a" * 43, "is not a password hash"),
+        pytest.param(f"*:web:{SECRET}", "cannot have a password", id="a password for everybody"),
+        ("ann:web:\nann:web:", "line 2: 'ann' is listed twice"),
+        ("a b:web:", "is not a valid name"),
     ],
 )
 def test_a_bad_line_is_named_with_what_to_do(text: str, message: str) -> None:
@@ -265,4 +265,4 @@ def test_a_file_that_can_not_be_used_is_refused_at_the_start(tmp_path: Path) -> 
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert done.returncode == 5, done.stderr
-    assert "line 1: 'ann' acts as 'deploy', whose key is not here" in done.stderr
+    assert "line 1: 'ann' acts as 'deploy', whose key is missing" in done.stderr

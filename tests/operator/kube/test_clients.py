@@ -83,7 +83,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         key = stage.key("web")
         await stage.ask_for("app", "batch", "web")
         assert stage.key("web") == key
-        with pytest.raises(ProbeError, match="no member takes the order"):
+        with pytest.raises(ProbeError, match="no member accepts the order"):
             await stage.clients.order(settled=True)
         await stage.clients.order(settled=False)  # its rights come first
 

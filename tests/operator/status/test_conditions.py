@@ -375,7 +375,7 @@ def test_a_switch_of_an_unknown_network_says_so() -> None:
     bare = replace(SWITCH, reason="forced", rtt_us=None, jitter_us=None, loss=None, rate_bps=None)
     status = status_of(*[report(switch=bare)] * 4)
     assert status.last_switch is not None
-    assert status.last_switch.sentence().endswith("(forced): nothing of the network is known")
+    assert status.last_switch.sentence().endswith("(forced): no network measurements")
 
 
 def test_f_members_suspicions_are_not_shown_and_more_are() -> None:

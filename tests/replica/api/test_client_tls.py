@@ -88,7 +88,7 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
             await order(pinned)
         (tmp_path / "ca.crt").unlink()
         async with Client.from_directory(tmp_path) as client:
-            with pytest.raises(errors.TimedOut, match="another TLS certificate than its record"):
+            with pytest.raises(errors.TimedOut, match="TLS certificate differs from the one"):
                 await client.put("k", "v", timeout_ms=2000)
 
 
@@ -194,5 +194,5 @@ def test_without_an_authority_the_record_is_trusted_and_a_broken_one_is_told(
 ) -> None:
     assert trust_in(tmp_path) is pinned
     (tmp_path / "ca.crt").write_text("torn")
-    with pytest.raises(errors.BadCluster, match=r"ca\.crt in .* can not be used"):
+    with pytest.raises(errors.BadCluster, match=r"ca\.crt in .* cannot be used"):
         trust_in(tmp_path)

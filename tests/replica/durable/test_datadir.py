@@ -203,7 +203,7 @@ def test_another_genesis_is_refused(tmp_path: Path) -> None:
     directory = open_directory(tmp_path)
     stored = directory.store_genesis(signed(b"", b"", b"", b""))
     record = msgspec.structs.replace(stored.record, cluster_id=b"x" * 16)
-    with pytest.raises(GenesisConflict, match="one cluster for ever"):
+    with pytest.raises(GenesisConflict, match="one cluster forever"):
         directory.store_genesis(msgspec.structs.replace(stored, record=record))
     assert directory.genesis == stored
     directory.close()
