@@ -23,7 +23,7 @@ def replay_line(result: Result) -> list[str]:
     return lines[-1].split("#")[0].removeprefix("replay: dwcp sim ").split()
 
 
-def test_one_life() -> None:
+def test_one_run() -> None:
     result = run("--seed", "3", "-o", "json")
     assert result.exit_code == 0
     report = json.loads(result.stdout)
@@ -32,13 +32,13 @@ def test_one_life() -> None:
     assert replay_line(result) == ["--seed", "3", "--operations", "20"]
 
 
-def test_several_lives_are_summed_up() -> None:
+def test_several_runs_are_summed_up() -> None:
     result = run("--seed", "3", "--count", "3", "--replicas", "4", "-o", "json")
     assert result.exit_code == 0
     assert json.loads(result.stdout.splitlines()[-1])["runs"] == 3
 
 
-def test_a_failing_life_prints_the_command_that_repeats_it() -> None:
+def test_a_failing_run_prints_the_command_that_repeats_it() -> None:
     with planted(PLANTED["quorum-2f"]):
         result = run("--seed", "2")
         again = run(*replay_line(result))
@@ -47,7 +47,7 @@ def test_a_failing_life_prints_the_command_that_repeats_it() -> None:
     assert again.stderr.splitlines()[1] == result.stderr.splitlines()[1], "it fails alike"
 
 
-def test_a_failure_shrinks_to_a_smaller_life_that_fails_alike() -> None:
+def test_a_failure_shrinks_to_a_smaller_run_that_fails_alike() -> None:
     with planted(PLANTED["final-after-one-round"]):
         result = run("--seed", "6", "--shrink")
         words = replay_line(result)
@@ -58,7 +58,7 @@ def test_a_failure_shrinks_to_a_smaller_life_that_fails_alike() -> None:
     assert "Violation: quorum" in again.stderr
 
 
-def test_parts_of_a_life_can_be_left_out() -> None:
+def test_parts_of_a_run_can_be_left_out() -> None:
     result = run(
         "--seed", "8", "--replicas", "4", "--faults", "none", "--liars", "2:silent", "-o", "json"
     )
@@ -105,7 +105,7 @@ def test_a_campaign_that_finds_something_says_how_to_repeat_it() -> None:
     assert summary["violations"] == len(summary["failures"]) > 0
 
 
-def test_short_lives_have_one_fault_and_are_repeated_alike() -> None:
+def test_short_runs_have_one_fault_and_are_repeated_alike() -> None:
     result = run("campaign", "--seconds", "0.1", "--seed", "20", "--short", "-o", "json")
     summary = json.loads(result.stdout)
     assert result.exit_code == 0

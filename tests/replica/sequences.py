@@ -1,4 +1,4 @@
-"""Sequences of messages from one liar to honest engines, in as many simulated lives as fit.
+"""Sequences of messages from one liar to honest engines, in as many simulated runs as fit.
 
 PYTHONPATH=tests python -m replica.sequences --seconds 600
 
@@ -24,8 +24,8 @@ from dwcp_replica.sim.campaign import attempt
 from dwcp_replica.sim.scenario import Scenario
 
 
-def life(seed: int) -> Scenario:
-    """A life of a cluster whose f liars improvise; often the first leader is one of them."""
+def scenario_of(seed: int) -> Scenario:
+    """A run of a cluster whose f liars improvise; often the first leader is one of them."""
     draw = Random(f"{seed}/sequences")
     n = draw.choice((4, 4, 4, 4, 7))
     liars = draw.sample(range(1, n), (n - 1) // 3)
@@ -42,14 +42,14 @@ def life(seed: int) -> Scenario:
 
 
 def replay(seed: int) -> str:
-    """The command that repeats a life."""
+    """The command that repeats a run."""
     return f"PYTHONPATH=tests python -m replica.sequences --seed {seed}"
 
 
 def failures(seeds: Iterator[int]) -> Iterator[tuple[int, str]]:
     """Live these seeds; those that broke a promise, with what they broke."""
     for seed in seeds:
-        result = attempt(life(seed))
+        result = attempt(scenario_of(seed))
         if isinstance(result, str):
             yield seed, result
 
@@ -67,11 +67,11 @@ def counted(first: int, seconds: float, lived: list[int]) -> Iterator[int]:
 @click.option("--first", type=int, help="The first seed (default: a new one).")
 @click.option("--seed", type=int, help="Live only this one, and let its error through.")
 def main(seconds: float, first: int | None, seed: int | None) -> None:
-    """Let liars improvise; print each life that broke a promise."""
+    """Let liars improvise; print each run that broke a promise."""
     if seed is not None:
         from dwcp_replica.sim.run import Simulation
 
-        click.echo(Simulation(life(seed)).run())
+        click.echo(Simulation(scenario_of(seed)).run())
         return
     lived: list[int] = []
     kinds: Counter[str] = Counter()
@@ -81,7 +81,7 @@ def main(seconds: float, first: int | None, seed: int | None) -> None:
         click.echo(
             f"{what}\n  replay: PYTHONPATH=tests python -m replica.sequences --seed {failed}"
         )
-    click.echo(f"{len(lived)} lives from seed {first} on, {kinds.total()} failures")
+    click.echo(f"{len(lived)} runs from seed {first} on, {kinds.total()} failures")
     sys.exit(1 if kinds else 0)
 
 

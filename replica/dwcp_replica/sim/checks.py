@@ -98,7 +98,7 @@ class Checker:
         if host.honest:
             self._promises.setdefault(host.me, Promises(self._window))
         index = host.store.applied_index
-        self._position[host.me] = (host.life, index)
+        self._position[host.me] = (host.incarnation, index)
         self._held_at_start[host.me] = host.core.standing().last
         if host.store.target is None:
             self._reached[host.me] = max(self._reached.get(host.me, 0), index)
@@ -187,7 +187,7 @@ class Checker:
             self._heartbeat(host, message)
         try:
             mute = host.disk.mute is not None
-            self._promises[host.me].sent(message, host.life, mute=mute)
+            self._promises[host.me].sent(message, host.incarnation, mute=mute)
         except BrokenPromiseError as broken:
             self._fail(host, f"promise: {broken}")
 
@@ -219,10 +219,10 @@ class Checker:
         """
         if not host.honest:
             return
-        life, before = self._position[host.me]
-        if index != before + 1 or life != host.life:
+        incarnation, before = self._position[host.me]
+        if index != before + 1 or incarnation != host.incarnation:
             self._fail(host, f"order: index {index} follows {before}")
-        self._position[host.me] = (life, index)
+        self._position[host.me] = (incarnation, index)
         self._reached[host.me] = max(self._reached.get(host.me, 0), index)
         if index not in self.chain:
             if host.disk.mute is not None:
@@ -277,7 +277,7 @@ class Checker:
 
     def restored(self, host: Host, index: int, state: bytes) -> None:
         """A member has fetched a state. It must be the certified one."""
-        self._position[host.me] = (host.life, index)
+        self._position[host.me] = (host.incarnation, index)
         self._reached[host.me] = max(self._reached.get(host.me, 0), index)
         self._same_state(host, index, state)
 
@@ -336,7 +336,7 @@ class Checker:
 
     def _stabilised(self, host: Host, index: int, state: bytes) -> None:
         # a replica with a damaged log may have forgotten its checkpoint
-        key = (host.me, host.life if host.disk.mute else 0)
+        key = (host.me, host.incarnation if host.disk.mute else 0)
         if index <= self._stable.get(key, 0):
             self._fail(host, f"checkpoint: went from {self._stable[key]} to {index}")
         self._stable[key] = index

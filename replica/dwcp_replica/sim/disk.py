@@ -36,7 +36,7 @@ class Disk:
         self._writing: list[Record] = []
         self._replacement: list[Record] = []
         self._parked: Callable[[], None] | None = None
-        self._life = 0
+        self._incarnation = 0
 
     def write(
         self,
@@ -79,7 +79,7 @@ class Disk:
         if self._parked is None:
             self._store(self._writing[:torn])
             self._store_replacement(self._replacement[: max(0, torn - len(self._writing))])
-        self._life += 1
+        self._incarnation += 1
         self.busy = False
         self._writing = []
         self._replacement = []
@@ -96,10 +96,10 @@ class Disk:
 
     def _begin(self, done: Callable[[], None]) -> None:
         delay = self._sync_ms * 10 if self._random.random() < SPIKE else self._sync_ms
-        self._world.after(delay, self._finish, self._life, done)
+        self._world.after(delay, self._finish, self._incarnation, done)
 
-    def _finish(self, life: int, done: Callable[[], None]) -> None:
-        if life != self._life:
+    def _finish(self, incarnation: int, done: Callable[[], None]) -> None:
+        if incarnation != self._incarnation:
             return
         self._store(self._writing)
         if self._replacement and not self.read_only:

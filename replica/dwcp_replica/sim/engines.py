@@ -71,7 +71,7 @@ class Fixed:
 
 
 @dataclass(slots=True)
-class Life:
+class Node:
     """An honest member: its engine, its disk, its promises, and its executed entries."""
 
     replica: Replica
@@ -187,8 +187,8 @@ class Engines:
     def begin(self, me: int) -> int:
         """Return the state of a member that starts with an empty disk."""
         window = WINDOW_INTERVALS * max(self.genesis.parameters.checkpoint_interval, IN_FLIGHT_MAX)
-        life = Life(self._engine(me, []), Promises(window))
-        effect = self._taken(life, me, Tick(START_MS, WALL_START_MS + START_MS))
+        node = Node(self._engine(me, []), Promises(window))
+        effect = self._taken(node, me, Tick(START_MS, WALL_START_MS + START_MS))
         assert not effect.broken, effect.broken
         return effect.state
 
@@ -216,64 +216,64 @@ class Engines:
             draw=Fixed(me),
         )
 
-    def _taken(self, life: Life, me: int, cause: Cause) -> Effect:
+    def _taken(self, node: Node, me: int, cause: Cause) -> Effect:
         sent: list[int] = []
         broken = ""
         try:
             if isinstance(cause, Restart):
-                self._restart(life, me, sent)
+                self._restart(node, me, sent)
             else:
                 for one in cause.inputs if isinstance(cause, Together) else (cause,):
-                    self._act(life, me, one, sent)
+                    self._act(node, me, one, sent)
         except BROKEN as wrong:
             broken = f"{type(wrong).__name__}: {wrong}"
         except BrokenPromiseError as wrong:
             broken = f"promise: {wrong}"
-        return Effect(self._number(life, me), tuple(sent), broken)
+        return Effect(self._number(node, me), tuple(sent), broken)
 
-    def _restart(self, life: Life, me: int, sent: list[int]) -> None:
-        if life.restarts:
+    def _restart(self, node: Node, me: int, sent: list[int]) -> None:
+        if node.restarts:
             return
-        now_ms = life.replica._core.now_ms
-        life.restarts += 1
-        life.executed.clear()
-        life.replica = self._engine(me, life.disk)
-        self._act(life, me, Tick(now_ms, WALL_START_MS + now_ms), sent)
+        now_ms = node.replica._core.now_ms
+        node.restarts += 1
+        node.executed.clear()
+        node.replica = self._engine(me, node.disk)
+        self._act(node, me, Tick(now_ms, WALL_START_MS + now_ms), sent)
 
-    def _act(self, life: Life, me: int, event: Input, sent: list[int]) -> None:
+    def _act(self, node: Node, me: int, event: Input, sent: list[int]) -> None:
         """Step the engine and do everything that it asks for.
 
         Disks and execution take no time here.
         """
         due: deque[Input] = deque([event])
         while due:
-            ready = life.replica.step(due.popleft())
+            ready = node.replica.step(due.popleft())
             for record in ready.persist:
-                life.promises.durable(record)
-            life.disk += ready.persist if self.restartable else ()
-            self._send(life, me, ready, sent)
+                node.promises.durable(record)
+            node.disk += ready.persist if self.restartable else ()
+            self._send(node, me, ready, sent)
             for entry in ready.apply:
                 header = entry.header
-                later = life.replica.standing().epoch > header.epoch
-                life.executed.append(Executed(header.index, header.epoch, header.hash(), later))
-                due.append(self._applied(life, header.index))
+                later = node.replica.standing().epoch > header.epoch
+                node.executed.append(Executed(header.index, header.epoch, header.hash(), later))
+                due.append(self._applied(node, header.index))
             for told in ready.events:
                 self._told(told)
 
-    def _send(self, life: Life, me: int, ready: Ready, sent: list[int]) -> None:
+    def _send(self, node: Node, me: int, ready: Ready, sent: list[int]) -> None:
         for out in ready.send:
-            life.promises.sent(out.message, life.restarts, mute=False)
+            node.promises.sent(out.message, node.restarts, mute=False)
             for target in range(self.n) if out.to == EVERYONE else (out.to,):
                 number = None if target == me else self.said(me, target, out.message)
                 if number is not None:
-                    life.sent |= 1 << number
+                    node.sent |= 1 << number
                     sent.append(number)
 
-    def _applied(self, life: Life, index: int) -> Applied:
+    def _applied(self, node: Node, index: int) -> Applied:
         if index % self.genesis.parameters.checkpoint_interval:
             return Applied(index, None)
-        state = digest("state", b"".join(one.hash for one in life.executed))
-        life.promises.states[index] = state
+        state = digest("state", b"".join(one.hash for one in node.executed))
+        node.promises.states[index] = state
         return Applied(index, state)
 
     def _told(self, event: object) -> None:
@@ -283,26 +283,26 @@ class Engines:
             case EvidenceFound(member):
                 assert member in self._liars, f"convicted the honest member {member}"
 
-    def _number(self, life: Life, me: int) -> int:
-        disk = life.disk if self.restartable and not life.restarts else ()
-        key = self._prints.of((me, life.sent, life.restarts, life.executed, disk, life.replica))
+    def _number(self, node: Node, me: int) -> int:
+        disk = node.disk if self.restartable and not node.restarts else ()
+        key = self._prints.of((me, node.sent, node.restarts, node.executed, disk, node.replica))
         number = self._states.get(key)
         if number is None:
             number = self._states[key] = len(self.known)
-            self.known.append(Known(_frozen(life), life.sent, glimpse(life.replica, life.executed)))
+            self.known.append(Known(_frozen(node), node.sent, glimpse(node.replica, node.executed)))
         return number
 
 
-def _frozen(life: Life) -> bytes:
+def _frozen(node: Node) -> bytes:
     """Convert a member into bytes, without the attributes that an engine can look up itself."""
-    held = {name: one for name, one in vars(life.replica).items() if name not in LOOKED_UP}
-    rest: list[Any] = [life.promises, life.executed, life.disk, life.restarts, life.sent]
+    held = {name: one for name, one in vars(node.replica).items() if name not in LOOKED_UP}
+    rest: list[Any] = [node.promises, node.executed, node.disk, node.restarts, node.sent]
     return pickle.dumps((held, *rest), 5)
 
 
-def _thawed(kept: bytes) -> Life:
+def _thawed(kept: bytes) -> Node:
     held, *rest = pickle.loads(kept)  # noqa: S301 - written by _frozen in this very process
     replica = Replica.__new__(Replica)
     vars(replica).update(held)
     replica._use_driver()
-    return Life(replica, *rest)
+    return Node(replica, *rest)

@@ -81,7 +81,7 @@ def _vote(core: Core, header: Header) -> Prepare:
     return Prepare(header, core.me, core.signer.sign(signed))
 
 
-def seal_made_anew(patches: Patches) -> None:
+def seal_rebuilt(patches: Patches) -> None:
     """A replica sends different SEALs for the same epoch."""
     proper = idle.on_tick
 
@@ -244,7 +244,7 @@ LIST: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("seal-set-2f", seal_set_2f, SHORT_SEALS, 60),
     ("epoch-starts-from-the-shortest-log", recover_shortest, REFRESHED, 100),
     ("acks-after-seal", acks_after_seal, REFRESHED, 20),
-    ("seal-made-anew", seal_made_anew, SEALED_LONG, 60),
+    ("seal-rebuilt", seal_rebuilt, SEALED_LONG, 60),
     ("seal-not-durable", seal_not_durable, REFRESHED, 10),
     ("slot-value-not-durable", slot_value_not_durable, REFRESHED, 10),
     ("slot-prepared-not-durable", slot_prepared_not_durable, REFRESHED, 10),

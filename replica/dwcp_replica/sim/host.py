@@ -132,7 +132,7 @@ class Host:
         self.up = False
         self.gone = False
         self.was_member = self.retired = False
-        self.life = 0
+        self.incarnation = 0
         self.view = 1
         self.disk = Disk(world, dice[0], machine.sync_ms, self._kept)
         self._machine = machine
@@ -162,7 +162,7 @@ class Host:
         if self.gone:
             return
         self.up = True
-        self.life += 1
+        self.incarnation += 1
         self.records = MemoryRecords(self.committed)
         self.store = Store(self.genesis, limits.STORE, self.records)
         self.checkpoints = CheckpointStore(self.store)
@@ -195,7 +195,7 @@ class Host:
     def crash(self) -> None:
         """Stop at once. The memory is lost, and so is everything that was not synced."""
         self.up = False
-        self.life += 1
+        self.incarnation += 1
         self._queue.clear()
         self._draining = False
         self.reads.clear()
@@ -358,9 +358,9 @@ class Host:
         """Release outputs in order. Everything that waits for the disk is synced together."""
         if self.disk.busy:
             return
-        life = self.life
+        incarnation = self.incarnation
         self._draining = True
-        while self._queue and life == self.life:
+        while self._queue and incarnation == self.incarnation:
             if self._queue[0].persist:
                 self._send_early()
                 records = [record for ready in self._queue for record in ready.persist]
@@ -368,7 +368,7 @@ class Host:
                 self.disk.write(records, partial(self._synced, len(self._queue)), replacement)
                 break
             self._release(self._queue.popleft())
-        if life == self.life:
+        if incarnation == self.incarnation:
             self._draining = False
 
     def _send_early(self) -> None:
@@ -390,14 +390,14 @@ class Host:
         return self.core.durable()
 
     def _synced(self, count: int) -> None:
-        life = self.life
+        incarnation = self.incarnation
         if self._saving is not None:
             self.snapshot, self._saving = self._saving, None
         self._draining = True
         for _ in range(count):
-            if life == self.life:
+            if incarnation == self.incarnation:
                 self._release(self._queue.popleft())
-        if life == self.life:
+        if incarnation == self.incarnation:
             self._draining = False
             self._drain()
 
@@ -530,8 +530,8 @@ class Host:
         moment = max(self._world_ms(due + self._process.behind_ms), now + 1)
         if self._tick_ms <= now or moment < self._tick_ms:
             self._tick_ms = moment
-            self.world.at(moment, self._tick, self.life)
+            self.world.at(moment, self._tick, self.incarnation)
 
-    def _tick(self, life: int) -> None:
-        if life == self.life:
+    def _tick(self, incarnation: int) -> None:
+        if incarnation == self.incarnation:
             self.feed(None)

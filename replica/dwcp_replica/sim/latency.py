@@ -120,18 +120,18 @@ def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list
         timeout_ms=60_000,
         fast_reads=fast_reads,
     )
-    life = Simulation(scenario)
-    regions = {host.name: region_of(host.me) for host in life.hosts} | {"client": client}
+    simulation = Simulation(scenario)
+    regions = {host.name: region_of(host.me) for host in simulation.hosts} | {"client": client}
     for source, there in regions.items():
         for target, here in regions.items():
             delay_ms = one_way_ms(there, here)
-            life.world.links[source, target] = Link(delay_ms, delay_ms)
-    (asking,) = life.clients
+            simulation.world.links[source, target] = Link(delay_ms, delay_ms)
+    (asking,) = simulation.clients
     asking.release()
     with hashes_remembered():
-        finished = life.world.run(600_000, lambda: asking.done)
+        finished = simulation.world.run(600_000, lambda: asking.done)
     assert finished, f"n={n}: {asking.waiting} operations have no answer"
-    assert life.checker.views == 1, f"n={n}: the view changed"
+    assert simulation.checker.views == 1, f"n={n}: the view changed"
     return asking.calls[1:]  # the first operation also waits for the session to open
 
 

@@ -131,7 +131,7 @@ class Ledger:
 
     # --- sent ------------------------------------------------------------------------------------
 
-    def sent(self, message: PeerMessage, life: int, *, mute: bool) -> None:
+    def sent(self, message: PeerMessage, incarnation: int, *, mute: bool) -> None:
         """The member sends a message. Raises BrokenPromiseError if it must not."""
         if mute:  # it may forward proofs, but must not sign anything
             own = PrePrepare | Prepare | Commit | CheckpointVote | ViewChange | Vote | Append
@@ -140,7 +140,7 @@ class Ledger:
             return
         match message:
             case PrePrepare(entry):
-                self._leads(entry.header, life)
+                self._leads(entry.header, incarnation)
                 self._backed(entry.header.hash() in self.entries, "PRE-PREPARE", "its entry")
             case NewView(election, first):
                 self._backed(election.digest() in self._elections, "NEW-VIEW", "its election")
@@ -166,33 +166,33 @@ class Ledger:
                 shown = msgspec.msgpack.encode(message) in self._evidence
                 self._backed(shown, "EVIDENCE", "the proof")
             case _:
-                self._raft(message, life)
+                self._raft(message, incarnation)
 
-    def _raft(self, message: PeerMessage, life: int) -> None:
+    def _raft(self, message: PeerMessage, incarnation: int) -> None:
         """Check the messages of the Raft driver."""
         match message:
             case Append():
-                self._append(message, life)
+                self._append(message, incarnation)
             case Vote(_, term):
                 self._elects(term, msgspec.msgpack.encode(message))
             case VoteRequest(_, term, pre) if not pre:
                 self._backed(term in self.votes, "VOTE-REQUEST", "the candidate's own vote")
                 self._elects(term, self.votes[term])
 
-    def _append(self, message: Append, life: int) -> None:
+    def _append(self, message: Append, incarnation: int) -> None:
         """Check a leader's message: the term must be allowed, and its content must be on disk.
 
         A leader may send an entry of its own term before its disk holds the entry, but only if its
         disk holds the term's first entry.
         """
         self._not_below(message.term, "APPEND")
-        self._leads_in_one_life(message.term, life)
+        self._leads_in_one_incarnation(message.term, incarnation)
         for entry in message.entries:
             header = entry.header
             led = header.term == message.term and header.index > self._first.get(header.term, 2**63)
             if header.term == message.term:
                 # it may leave before the checkpoint that made room for it is on disk
-                self._leads(header, life, early=self._window)
+                self._leads(header, incarnation, early=self._window)
             self._backed(led or header.hash() in self.entries, "APPEND", "its entry")
         for certificate in message.certificates:
             if certificate.header.term == message.term:
@@ -220,14 +220,14 @@ class Ledger:
             covered = self._cc.get(shown.header.term, 0) >= shown.header.index
             self._backed(covered, "a final certificate", "its CC")
 
-    def _leads(self, header: Header, life: int, early: int = 0) -> None:
+    def _leads(self, header: Header, incarnation: int, early: int = 0) -> None:
         self._one("append", header.term, header.index, header.hash())
         self._within(header, early)
         self._not_below(header.term, "PRE-PREPARE")
-        self._leads_in_one_life(header.term, life)
+        self._leads_in_one_incarnation(header.term, incarnation)
 
-    def _leads_in_one_life(self, term: int, life: int) -> None:
-        if self._led.setdefault(term, life) != life:
+    def _leads_in_one_incarnation(self, term: int, incarnation: int) -> None:
+        if self._led.setdefault(term, incarnation) != incarnation:
             raise BrokenPromiseError(f"led view {term} on after a restart")
 
     def _vote(self, kind: str, header: Header) -> None:

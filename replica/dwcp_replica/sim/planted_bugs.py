@@ -228,7 +228,7 @@ _LIST: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("entry-not-durable", restart_bugs.entry_not_durable, ANY, 20),
     ("cc-not-durable", restart_bugs.cc_not_durable, ANY, 20),
     ("view-change-not-durable", restart_bugs.view_change_not_durable, ANY, 20),
-    ("view-change-made-anew", restart_bugs.view_change_made_anew, FOUR, 200),
+    ("view-change-rebuilt", restart_bugs.view_change_rebuilt, FOUR, 200),
     ("restart-resumes-its-view", restart_bugs.restart_resumes_its_view, RESTARTS, 60),
     ("mute-is-ignored", restart_bugs.mute_is_ignored, MUTED, 30),
     ("new-view-drops-prepared", restart_bugs.new_view_drops_prepared, ANY, 300),

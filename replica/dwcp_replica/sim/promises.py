@@ -117,7 +117,7 @@ class Promises:
             case SlotChangeRecord(change):
                 self._asked[(change.epoch, change.view)] = encoded(change)
 
-    def sent(self, message: PeerMessage, life: int, *, mute: bool) -> None:
+    def sent(self, message: PeerMessage, incarnation: int, *, mute: bool) -> None:
         """The member sends a message. Raises BrokenPromiseError if it must not."""
         if mute and isinstance(message, Seal | SlotVote | SlotChange | SlotProposal | EpochReady):
             raise BrokenPromiseError(f"a mute replica signed {type(message).__name__}")
@@ -146,7 +146,9 @@ class Promises:
                 if message.epoch not in self.begun:
                     raise BrokenPromiseError(f"READY in epoch {message.epoch} without its record")
             case _:
-                self.of(max(self.begun) if epoch is None else epoch).sent(message, life, mute=mute)
+                self.of(max(self.begun) if epoch is None else epoch).sent(
+                    message, incarnation, mute=mute
+                )
 
     def _slot_vote(self, vote: SlotVote) -> None:
         self._sealed_before(vote.epoch)

@@ -33,7 +33,7 @@ def skipped_fsync(patches: Patches) -> None:
     """Messages are sent before the records that they depend on are on disk."""
 
     def write(
-        self: Disk, records: list[Record], done: Callable[[], None], _anew: object = None
+        self: Disk, records: list[Record], done: Callable[[], None], _replacement: object = None
     ) -> None:
         self._world.after(20, self._store, records)
         done()
@@ -72,7 +72,7 @@ def view_change_not_durable(patches: Patches) -> None:
     patches.drop_records(view_change, "start", ViewChangeRecord)
 
 
-def view_change_made_anew(patches: Patches) -> None:
+def view_change_rebuilt(patches: Patches) -> None:
     """A replica sends different VIEW-CHANGEs for the same view."""
     proper = timers.heartbeat
 
@@ -264,15 +264,15 @@ def sessions_lost_at_restart(patches: Patches) -> None:
 
     def start(self: Host) -> None:
         proper(self)
-        if self.life > 1:
-            life = self.life
-            self.world.after(100, lambda: _forget_sessions(self, life))
+        if self.incarnation > 1:
+            incarnation = self.incarnation
+            self.world.after(100, lambda: _forget_sessions(self, incarnation))
 
     patches.set(Host, "start", start)
 
 
-def _forget_sessions(host: Host, life: int) -> None:
-    if host.up and host.life == life:
+def _forget_sessions(host: Host, incarnation: int) -> None:
+    if host.up and host.incarnation == incarnation:
         host.store._sessions = Sessions(host.store._limits.sessions)
 
 

@@ -11,5 +11,5 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "latency.md"
 
 
 def test_the_page_shows_the_costs_of_today() -> None:
-    """Write them anew: dwcp sim latency --write docs/reference."""
+    """Regenerate them: dwcp sim latency --write docs/reference."""
     assert between(PAGE.read_text(), "costs").strip() == table(rows())

@@ -41,7 +41,9 @@ class Directed:
     transfers: bool = False
 
 
-def lives(liars: dict[int, str], *faults: Fault, interval: int = 10, raft: bool = False) -> Setting:
+def setting_of(
+    liars: dict[int, str], *faults: Fault, interval: int = 10, raft: bool = False
+) -> Setting:
     return Setting(
         n=7,
         operations=24,
@@ -56,7 +58,7 @@ def lives(liars: dict[int, str], *faults: Fault, interval: int = 10, raft: bool 
 DIRECTED = {
     # what a SEAL shows is with few: its leader is cut off, and who has it answers late
     "bodies": Directed(
-        lives(
+        setting_of(
             {5: "short-seal", 6: "two-faced-seal"},
             Cut((0, 1), 240, 300, inbound=False),
             *(Lose(m, 1, 900, "Bodies") for m in (0, 2)),
@@ -67,7 +69,7 @@ DIRECTED = {
         epochs=2,
     ),
     "bodies-of-raft": Directed(
-        lives(
+        setting_of(
             {5: "short-seal", 6: "two-faced-leader"},
             Cut((0, 1), 240, 300, inbound=False),
             *(Lose(m, 1, 900, "Bodies") for m in (0, 2)),
@@ -79,7 +81,7 @@ DIRECTED = {
     ),
     # epochs end where checkpoints are not stable yet, and who lags needs a state of an older one
     "checkpoints": Directed(
-        lives(
+        setting_of(
             {5: "corrupt-digest", 6: "lying-state"},
             *(Lose(m, 1, 400, "CheckpointVote") for m in (0, 1, 2)),
             Crash(4, 150, 1100),
@@ -93,7 +95,7 @@ DIRECTED = {
         transfers=True,
     ),
     "switches": Directed(
-        lives(
+        setting_of(
             {5: "short-seal", 6: "usurper"},
             Switch("raft", 150),
             Crash(0, 400, 150),
@@ -108,7 +110,7 @@ DIRECTED = {
     ),
     # two are replaced, then four stay, then there are seven again
     "hand-over": Directed(
-        lives(
+        setting_of(
             {5: "short-seal", 6: "lying-catch-up"},
             Replace(1, 100),
             Crash(2, 250, 200),

@@ -26,13 +26,13 @@ def test_every_event_in_the_source_is_found() -> None:
     assert events.named() == sorted(called)
 
 
-def test_an_event_counts_once_in_each_life() -> None:
+def test_an_event_counts_once_in_each_run() -> None:
     REACHED.clear()
     sometimes("a")
     sometimes("a")
-    lives = {"a": 1, "b": 0}
-    events.count(lives)
-    assert lives == {"a": 2, "b": 0}
+    runs = {"a": 1, "b": 0}
+    events.count(runs)
+    assert runs == {"a": 2, "b": 0}
 
 
 def test_a_long_campaign_fails_when_an_event_never_happened(
@@ -44,7 +44,7 @@ def test_a_long_campaign_fails_when_an_event_never_happened(
     assert "never happened in 1 runs: " in result.stderr
 
 
-def test_limits_are_small_only_while_a_life_runs() -> None:
+def test_limits_are_small_only_during_a_run() -> None:
     usual = catchup.ENTRIES_BYTES_MAX
     with limits.scaled():
         assert usual > catchup.ENTRIES_BYTES_MAX

@@ -47,6 +47,6 @@ def test_no_message_waits_for_another_without_need(found: list[Row]) -> None:
 
 @pytest.mark.slow
 def test_the_page_and_the_picture_are_those_of_today(found: list[Row]) -> None:
-    """Write them anew: dwcp sim latency --write docs/reference."""
+    """Regenerate them: dwcp sim latency --write docs/reference."""
     assert between((DOCS / "latency.md").read_text(), "latency").strip() == table(found)
     assert (DOCS / "latency.svg").read_text() == picture(found)

@@ -42,17 +42,17 @@ def test_the_lead_goes_to_where_operations_take_least(
     protocol: Protocol, sites: tuple[str, ...], way: list[int]
 ) -> None:
     """An answer takes what is predicted, before and after; the move between is a short pause."""
-    life = Placing(
+    sim = Placing(
         protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000
     )  # fmt: skip
     with hashes_remembered():
-        life.world.run(45_000, lambda: False)
-        assert [move[0] for move in life.moves] == way[:-1]
-        assert life.primary() == way[-1]
-        first_ms, last_ms = life.moves[0][2], life.moves[-1][2]
-        life.stop_placing()
-        life.end_well()
-    calls = [call for call in life.clients[0].calls[1:] if call.returned_ms is not None]
+        sim.world.run(45_000, lambda: False)
+        assert [move[0] for move in sim.moves] == way[:-1]
+        assert sim.primary() == way[-1]
+        first_ms, last_ms = sim.moves[0][2], sim.moves[-1][2]
+        sim.stop_placing()
+        sim.end_well()
+    calls = [call for call in sim.clients[0].calls[1:] if call.returned_ms is not None]
     took = [
         (c.invoked_ms, c.returned_ms, c.returned_ms - c.invoked_ms) for c in calls if c.returned_ms
     ]
@@ -73,20 +73,20 @@ def test_the_lead_goes_to_where_operations_take_least(
 def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
     """All believe at all times that member 1 should lead; when it does, it proposes nothing."""
     minutes, wait_ms = 8, 15_000
-    life = Deceived(
+    sim = Deceived(
         "pbft", (CLIENT,) * 4, client=CLIENT, operations=200, think_ms=2000,
         idle=frozenset({1}), wait_ms=wait_ms,
     )  # fmt: skip
     with hashes_remembered():
-        life.world.run(minutes * 60_000, lambda: False)
-    view = life.hosts[0].core.standing().view
-    turns = sum(life.genesis.primary(led) == 1 for led in range(1, view + 1))
-    print(f"{minutes} minutes: {turns} turns of the liar in {view} views, {len(life.moves)} moves")
+        sim.world.run(minutes * 60_000, lambda: False)
+    view = sim.hosts[0].core.standing().view
+    turns = sum(sim.genesis.primary(led) == 1 for led in range(1, view + 1))
+    print(f"{minutes} minutes: {turns} turns of the liar in {view} views, {len(sim.moves)} moves")
     assert 2 <= turns <= 1 + log2(minutes * 60_000 / wait_ms)
     for member in (0, 2, 3):
-        gave = [at_ms for who, _, at_ms in life.moves if who == member]
+        gave = [at_ms for who, _, at_ms in sim.moves if who == member]
         assert all(after - before >= wait_ms for before, after in pairwise(gave))
-    calls = life.clients[0].calls
+    calls = sim.clients[0].calls
     assert sum(call.returned_ms is not None for call in calls) >= 199, "nobody waits for long"
 
 
@@ -94,5 +94,5 @@ def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
 def test_no_promise_depends_on_who_is_believed_to_be_near(seed: int) -> None:
     """Faults, liars, and leaders that hand over to wherever the dice say."""
     print(f"replay: pytest {__file__} -k 'depends and {seed}'  # DWCP_SIM_PLACING={LIVES}")
-    life = Anywhere(derive(seed))
-    life.run()
+    sim = Anywhere(derive(seed))
+    sim.run()

@@ -27,17 +27,19 @@ def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> 
     """Round trips of 1, 25, 120 and 1 ms: one switch each, and every promise is kept."""
     lies = lies_of(n, seed)
     operations = 300 if n < 10 else 150
-    life = ModeSimulation(scenario(seed, n, operations, think_ms=180_000 // operations), 1, lies)
+    simulation = ModeSimulation(
+        scenario(seed, n, operations, think_ms=180_000 // operations), 1, lies
+    )
     with hashes_remembered():
         for turn, (rtt_ms, mode) in enumerate(JOURNEY, 1):
-            life.move(rtt_ms)
-            assert life.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
-            assert {host.store.modes.state.switches for host in life.hosts} == {turn}
-            last = life.hosts[0].store.modes.state.last
+            simulation.move(rtt_ms)
+            assert simulation.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
+            assert {host.store.modes.state.switches for host in simulation.hosts} == {turn}
+            last = simulation.hosts[0].store.modes.state.last
             assert last is not None
             assert (last.after, last.network.rtt_us) == (mode, rtt_ms * 1000)
-        life.stop_measuring()
-        report = life.end_well()
+        simulation.stop_measuring()
+        report = simulation.end_well()
     assert report.epochs == 4, "Raft, and PBFT, and Raft again"
     assert report.operations == operations
     print(f"{n} members, lies {sorted(lies.values())}: {report.virtual_ms / 1000:.0f} s")
@@ -55,15 +57,15 @@ def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> 
 def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, rounds: int) -> None:
     """+-20 % in every measurement and f liars."""
     policy = ModePolicy(detect=True)
-    life = ModeSimulation(
+    simulation = ModeSimulation(
         scenario(threshold_ms, n, operations=30, think_ms=10_000, policy=policy),
         threshold_ms, lies_of(n, threshold_ms), noise=0.2,
     )  # fmt: skip
     with hashes_remembered():
-        life.world.run(rounds * policy.measure_ms, lambda: False)
-        switches = {host.store.modes.state.switches for host in life.hosts}
-        life.stop_measuring()
-        life.end_well()
+        simulation.world.run(rounds * policy.measure_ms, lambda: False)
+        switches = {host.store.modes.state.switches for host in simulation.hosts}
+        simulation.stop_measuring()
+        simulation.end_well()
     # a cluster begins in Internet: it may go to the one side of the threshold, once
     allowed = ({0}, {1}) if threshold_ms == 50 else ({1}, {2})
     assert switches in allowed, f"{switches} switches in {rounds} rounds"

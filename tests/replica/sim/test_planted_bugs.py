@@ -131,4 +131,4 @@ def test_a_page_without_marks_says_which_to_add() -> None:
 def test_the_page_lists_every_planted_bug() -> None:
     table = between(ASSURANCE.read_text(), "planted")
     missing = [name for name in PLANTED if f"| {name} | yes |" not in table]
-    assert not missing, "write it anew: dwcp sim planted --write docs/design/assurance.md"
+    assert not missing, "regenerate it: dwcp sim planted --write docs/design/assurance.md"

@@ -17,17 +17,17 @@ from dwcp_replica.sim.scenario import derive
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
 OPERATIONS = 300
-"""In one life, by three clients at once."""
+"""In one run, by three clients at once."""
 
 
-def lines(life: int, key: bytes, history: list[Operation]) -> Iterator[str]:
+def lines(run: int, key: bytes, history: list[Operation]) -> Iterator[str]:
     for number, operation in enumerate(history):
         kind, value = operation.action  # type: ignore[misc]
         shown = value.decode() if isinstance(value, bytes) else value
         one: dict[str, Any] = {
             "client": number,
             "kind": kind,
-            "key": f"{life}/{key.decode()}",
+            "key": f"{run}/{key.decode()}",
             "value": shown,
             "call": operation.called,
             "return": operation.returned,
@@ -50,12 +50,12 @@ def porcupine(peer: Callable[[str], Path]) -> Path:
 def test_histories_under_faults_are_linearizable(
     runs: int, porcupine: Path, tell: Callable[[str], None]
 ) -> None:
-    """Ours has judged each life when it ends; here the other one judges all of them."""
+    """Ours has judged each run when it ends; here the other one judges all of them."""
     history: list[str] = []
     for seed in range(runs):
-        life = Simulation(derive(seed, 4, OPERATIONS))
-        life.run()
-        calls = [call for client in life.clients for call in client.calls]
+        simulation = Simulation(derive(seed, 4, OPERATIONS))
+        simulation.run()
+        calls = [call for client in simulation.clients for call in client.calls]
         for key, one in sorted(key_histories(calls).items()):
             history += lines(seed, key, one)
     assert len(history) >= runs * 280

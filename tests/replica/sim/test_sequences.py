@@ -1,6 +1,6 @@
 """One liar sends honest engines sequences of plausible messages (replica/sequences.py).
 
-`DWCP_SEQUENCES` sets how many lives; `make long` uses more.
+`DWCP_SEQUENCES` sets how many runs; `make long` uses more.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import pytest
 
 from dwcp_replica.sim.run import Simulation
-from replica.sequences import life, replay
+from replica.sequences import replay, scenario_of
 
 LIVES = int(os.environ.get("DWCP_SEQUENCES", "8"))
 
@@ -18,5 +18,5 @@ LIVES = int(os.environ.get("DWCP_SEQUENCES", "8"))
 @pytest.mark.parametrize("seed", range(1, 1 + LIVES))
 def test_no_sequence_of_a_liar_stops_or_convicts_anybody(seed: int) -> None:
     print(f"replay: {replay(seed)}")
-    scenario = life(seed)
+    scenario = scenario_of(seed)
     assert Simulation(scenario).run().operations == scenario.operations

@@ -1,6 +1,6 @@
 """Schedules of twins that others wrote: leaders and partitions round by round, two copies of 0.
 
-The source gives no verdict; what must hold is what every simulated life must keep, at every step,
+The source gives no verdict; what must hold is what every simulated run must keep, at every step,
 and that all is well again once the partitions end. A round is a while in which only its leaders
 get through with proposals and new views, so that views go by until one of them leads.
 """
@@ -26,7 +26,7 @@ ROUND_MS = 2000
 
 
 class Scheduled(Simulation):
-    """A life whose partitions and leaders follow a schedule, and whose twins are honest copies."""
+    """A run whose partitions and leaders follow a schedule, and whose twins are honest copies."""
 
     def __init__(self, scenario: Scenario, case: dict[str, Any]) -> None:
         super().__init__(scenario)
@@ -78,11 +78,11 @@ def test_independent_schedules_of_twins(conformance: Path) -> None:
         case = json.loads(line)
         liars = dict.fromkeys(range(case["twins"]), TWINS)
         setting = Setting(case["nodes"], 30, 10, liars, (), Link(1, 10))
-        life = Scheduled(setting.scenario(number + 1), case)
+        simulation = Scheduled(setting.scenario(number + 1), case)
         with hashes_remembered():
-            life.live_through()
-        convicted += any(host.core.standing().evidence for host in life.hosts if host.honest)
-        moved += life.checker.views > 1
+            simulation.live_through()
+        convicted += any(host.core.standing().evidence for host in simulation.hosts if host.honest)
+        moved += simulation.checker.views > 1
     print(f"bft_twins: {len(cases)} schedules, {moved} with view changes, {convicted} convicted 0")
     assert len(cases) >= 50
     assert moved > 10
