@@ -22,7 +22,6 @@ from dwcp_operator.resource.cluster import DWCPCluster
 START_S_MAX: Final = 300.0
 CHANGE_S_MAX: Final = 600.0
 """How long restarting or moving all members may take."""
-COMMAND_S_MAX: Final = 120.0
 MODES: Final = ("Datacenter", "Internet")
 DIRECTORY: Final = "/etc/dwcp"
 KILLED: Final = 137
