@@ -20,6 +20,7 @@ from dwcp.fetch_status import NoReportError, ask
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_cli.admin import genesis_of, newest_chain
+from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_NO_ANSWER: Final = 4
@@ -27,15 +28,7 @@ ASK_S_MAX: Final = 5.0
 
 
 @click.command()
-@click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+@data_option()
 @OUTPUT
 def links(data_dir: Path, output: str) -> None:
     """Show the measured links, the mode, and the predicted commit time for each leader.

@@ -18,6 +18,8 @@ from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
+from dwcp_cli.options import data_option
+
 LOOK_S: Final = 1.0
 ANSWER_S_MAX: Final = 1.0
 RATES_KEPT: Final = 120
@@ -38,15 +40,7 @@ class Speed:
 
 
 @click.command()
-@click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+@data_option()
 def top(data_dir: Path) -> None:
     """Watch members, speed and events of a local cluster.
 
