@@ -29,7 +29,7 @@ CHECKS: tuple[Model[Any], ...] = (
 
 
 def check(model: Model[Any], states_max: int) -> bool:
-    """Search one model and print the result. True if nothing was violated."""
+    """Search one model and print the result. Returns True if nothing was violated."""
     print(model, end="\n  ", flush=True)
     started_s = time.monotonic()
     result = search(model, states_max)
@@ -50,21 +50,24 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--without", metavar="RULE", choices=REMOVED, help="switch off a rule and show what breaks"
     )
-    parser.add_argument("--terms", type=int, help="check one epoch with so many terms")
+    parser.add_argument("--terms", type=int, help="check one epoch with this many terms")
     parser.add_argument(
-        "--entries", type=int, default=2, help="... and logs of so many entries (2)"
+        "--entries", type=int, default=2, help="... and logs of this many entries (2)"
     )
     parser.add_argument("--f", type=int, default=1, help="... and 3f+1 members (1)")
     parser.add_argument("--crash", action="store_true", help="... of which none lies")
     parser.add_argument("--pbft", action="store_true", help="... that run PBFT instead of Raft")
     parser.add_argument(
-        "--states", type=int, default=STATES_MAX, help=f"stop after so many states ({STATES_MAX:,})"
+        "--states",
+        type=int,
+        default=STATES_MAX,
+        help=f"stop after this many states ({STATES_MAX:,})",
     )
     return parser.parse_args()
 
 
 def main() -> int:
-    """Run what the command line asks for. 0: the rules hold, or a missing rule broke something."""
+    """Run the checks. Returns 0 if the rules hold, or if removing a rule broke something."""
     asked = arguments()
     if asked.list:
         width = max(map(len, REMOVED))

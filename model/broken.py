@@ -63,7 +63,7 @@ def usurp(state: State, bounds: Bounds) -> Steps:
 
 
 def lead_on(state: State) -> Steps:
-    """A leader loses an entry in a crash, leads on in the same term, and appends another one."""
+    """A leader loses an entry in a crash, keeps leading in its term, and appends another one."""
     for index, member in enumerate(state.members):
         term = last_term(member.log)
         if term not in member.leads or member.log[-1] != "A":
@@ -71,7 +71,7 @@ def lead_on(state: State) -> Steps:
         log = member.log[:-ENTRY] + f"{term}B"
         new = member._replace(log=log, acks=rules.signed(member.acks, log))
         yield (
-            f"Member {index + 1} restarts, leads on, and appends {show(log)}.",
+            f"Member {index + 1} restarts, keeps leading, and appends {show(log)}.",
             state.change(index, new),
         )
 

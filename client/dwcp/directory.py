@@ -31,8 +31,10 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class Found(Struct, frozen=True):
-    """What a client needs of a directory. `records` are those of later epochs, unchecked: members
-    may have changed since genesis."""
+    """The files that a client needs from a directory.
+
+    `records` are the unverified records of later epochs: members may have changed since genesis.
+    """
 
     genesis: SignedGenesis
     key: Ed25519Signer
@@ -55,7 +57,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> Found:
             "or name the right directory"
         ) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
-        raise errors.BadCluster(f"the cluster in {directory} can not be read: {error}") from None
+        raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     return Found(genesis, key, authority, directory / DOCUMENTS_FILE, records)
 
 
@@ -89,12 +91,12 @@ def trust_in(directory: Path) -> Trust:
     try:
         authority = _authority(directory / AUTHORITY_FILE)
     except OSError as error:
-        raise errors.BadCluster(f"ca.crt in {directory} can not be used: {error}") from None
+        raise errors.BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
     return pinned if authority is None else lambda _member: authority
 
 
 def checked(signed: SignedGenesis) -> EpochRecord:
-    """The record of a complete genesis whose signatures hold. Raises BadCluster."""
+    """Verify a complete genesis and return its record. Raises BadCluster."""
     problem = check_genesis(signed, Ed25519Verifier())
     if problem is None and not is_complete(signed):
         problem = "not every member has signed the genesis yet: wait until the cluster has started"

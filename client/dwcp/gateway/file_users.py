@@ -1,8 +1,9 @@
-"""Users and roles as a gateway with a file of users shows them to etcd's clients.
+"""Presents the gateway's user file to etcd's clients as users and roles.
 
-A user acts as one of the cluster's clients, and that client is its role, with what it may do. An
-administrator has the role `root` too. Granting and revoking permissions changes the client's access
-in the cluster. Users are defined in the file, clients in the cluster's manifest.
+A user acts as one of the cluster's clients. That client is the user's role, and its rights are the
+role's permissions. An administrator has the role `root` too. Granting and revoking permissions
+changes the client's access in the cluster. Users are defined in the file, clients in the cluster's
+manifest.
 """
 
 from __future__ import annotations
@@ -36,20 +37,20 @@ _WRITES: Final = (False, True, True)
 
 async def users(backend: Backend, _m: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """Auth.UserList."""
-    assert backend.logins is not None, "it is asked with a file only"
+    assert backend.logins is not None, "only called with a user file"
     names = [name for name in backend.logins.users() if name != ANYBODY]
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
 
 async def roles(backend: Backend, _m: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-    """Auth.RoleList: the clients' own, and root."""
+    """Auth.RoleList: one role for each client, and root."""
     names = [client.name for client in backend.client.record.clients]
     return pb.AuthRoleListResponse(header=backend.header(backend.newest), roles=[*names, ROOT])
 
 
 async def user(backend: Backend, m: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Auth.UserGet: the role of its client, and root if that is an administrator."""
-    assert backend.logins is not None, "it is asked with a file only"
+    assert backend.logins is not None, "only called with a user file"
     found = backend.logins.users().get(m.name)
     client = "" if found is None else found.client
     header, access = await _access(backend, _key(backend, client, NO_USER))
@@ -69,7 +70,7 @@ async def role(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResp
 async def grant(
     backend: Backend, m: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
-    """Auth.RoleGrantPermission: in place of what was granted for the same interval."""
+    """Auth.RoleGrantPermission: replaces any permission for the same interval."""
     kind = m.perm.permType
     made = Grant(
         m.perm.key,
@@ -80,7 +81,7 @@ async def grant(
     key = _key(backend, m.name, NO_ROLE)
     _, access = await _access(backend, key)
     if access is None:
-        raise errors.Refused(errors.FAILED_PRECONDITION, f"{m.name} may do everything already")
+        raise errors.Refused(errors.FAILED_PRECONDITION, f"{m.name} already has all permissions")
     kept = (one for one in access.grants if not _same(one, made.key, made.range_end))
     header = await _change(backend, key, Access(access.admin, (*kept, made)))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(header.revision))
@@ -89,7 +90,7 @@ async def grant(
 async def revoke(
     backend: Backend, m: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
-    """Auth.RoleRevokePermission: of exactly this interval."""
+    """Auth.RoleRevokePermission: the interval must match exactly."""
     key = _key(backend, m.role, NO_ROLE)
     _, access = await _access(backend, key)
     grants = () if access is None else access.grants

@@ -1,11 +1,11 @@
-"""Who a gateway's users are, and as which of the cluster's clients each of them acts.
+"""The gateway's user file, which maps each user to one of the cluster's clients.
 
     ann:web:scrypt$16384$8$1$...    by password, or by a certificate whose common name is ann
     ci:deploy:                      by certificate only
-    *:reader:                       everybody else; without such a line nobody else comes in
+    *:reader:                       everybody else; without such a line they are refused
 
-The file is read anew when it has changed; one that can not be used is logged, and what was read
-before goes on.
+The file is reloaded when it changes. If it is invalid, the error is logged and the previous users
+stay in effect.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ _log = logging.getLogger(__name__)
 
 
 class BadUsersError(Exception):
-    """A file of users can not be used; names the line."""
+    """The user file is invalid. The message names the line."""
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A line of the file. `password` is a hash; without one the user shows a certificate."""
+    """A line of the file. `password` is a hash; without one the user needs a certificate."""
 
     name: str
     client: str
     password: str
 
     def line(self) -> str:
-        """As it stands in the file."""
+        """The user's line in the file."""
         return f"{self.name}:{self.client}:{self.password}"
 
 
@@ -56,7 +56,7 @@ def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
         user = User(*line.strip().split(":"))
         problem = _problem(user, clients)
         if problem is None and user.name in found:
-            problem = "is there twice: keep one line"
+            problem = "is listed twice: keep one line"
         if problem is not None:
             raise BadUsersError(f"line {number}: {user.name!r} {problem}")
         found[user.name] = user
@@ -65,11 +65,11 @@ def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
 
 def _problem(user: User, clients: Collection[str]) -> str | None:
     if _NAME.fullmatch(user.name) is None:
-        return "is no name: use up to 128 characters without colons and spaces"
+        return "is not a valid name: use up to 128 characters without colons and spaces"
     if user.client not in clients:
-        return f"acts as {user.client!r}, whose key is not here: use one of {', '.join(clients)}"
+        return f"acts as {user.client!r}, whose key is missing: use one of {', '.join(clients)}"
     if user.name == ANYBODY and user.password:
-        return "stands for everybody else, who has no password"
+        return "stands for all other users and cannot have a password"
     try:
         if user.password:
             check_hash(user.password)
@@ -95,18 +95,18 @@ class Logins:
         self.tokens = Tokens(self._stored, secret, now_s)
 
     def users(self) -> Mapping[str, User]:
-        """As the file has them now."""
+        """The users currently in the file."""
         try:
             stamp = self._look()
             if stamp != self._stamp:
                 self._stamp = stamp
                 self._users = read_users(self._file.read_text("utf-8"), self._clients)
         except (BadUsersError, OSError, UnicodeDecodeError) as error:
-            _log.error("%s can not be used, users stay as they were: %s", self._file, error)
+            _log.error("%s cannot be used, keeping the previous users: %s", self._file, error)
         return self._users
 
     def client_of(self, token: str, common_name: str) -> str:
-        """As whom a caller acts, by its token, else by its certificate. Raises errors.Refused."""
+        """The caller's client, by its token or else its certificate. Raises errors.Refused."""
         users = self.users()
         if token:
             return users[self.tokens.holder(token)].client

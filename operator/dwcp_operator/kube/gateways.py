@@ -61,7 +61,7 @@ def wanted_parts(asked: Gateway | None) -> frozenset[Part]:
 
 
 def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
-    """How many run, as their Deployment says."""
+    """The gateways' status, from their Deployment."""
     if snapshot.subject.cluster.spec.gateway is None:
         return None
     found = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
@@ -74,7 +74,7 @@ def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
 
 
 class Gateways:
-    """Keeps one cluster's gateways; `now` is the time by which certificates are renewed."""
+    """Reconciles one cluster's gateways. `now` is the clock for certificate renewal."""
 
     def __init__(
         self,
@@ -137,7 +137,7 @@ class Gateways:
         body = build.deployment(subject, asked, self._settings, annotations)
         await self._writer.ensure(snapshot, body)
         if is_new:
-            note = f"{asked.replicas} gateways are made: {build.endpoint(subject)}"
+            note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(subject, EventReason.GATEWAY_MADE, note)
 
     # --- certificates ----------------------------------------------------------------------------
