@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 
 import psutil
@@ -13,6 +14,7 @@ import pytest
 
 from collector import collecting
 from pages import DOCS, Page, stop, until
+from peers.s3 import s3_server
 from replica.authority import Authority
 from replica.ports import free_port
 
@@ -131,6 +133,26 @@ def test_backup(here: Path) -> None:
         page.save("restored.yaml", "bootstrap:")
         page.serve("dwcp up -f restored.yaml", ready="Available. Try")
         assert page.sh("dwcp get a --data restored").split() == ["a", "1"]
+
+
+@pytest.mark.programs
+def test_backup_to_s3(here: Path) -> None:
+    (here / "s3").mkdir()
+    with s3_server(here / "s3") as login, Page("how-to/backup.md", here, login) as page:
+        up(page)
+        page.run("dwcp backup create --to s3", "dwcp backup list")
+        page.sh("dwcp put a 1")
+        page.own["2026-01-01T14:30:00Z"] = datetime.now(UTC).isoformat()
+        page.sh("dwcp put a 2")
+        stop(page.serve("dwcp backup create --to s3://backups/demo --every", ready=".dwcpbackup"))
+        page.run("dwcp backup export s3://backups/demo --at")
+
+        page.own = {"s3://backups/demo": "s3://backups/secret", "restore.dwcp": "other.dwcp"}
+        page.run("dwcp backup keygen", "dwcp backup create --to s3://backups/demo --key-file")
+        file = re.findall(r"[^/]+\.dwcpbackup", page.run("dwcp backup verify s3"))[0]
+        page.own["demo-20260101T020000Z.0012.dwcpbackup"] = file
+        page.own["5d41..."] = json.loads(page.sh("dwcp status -o json"))["genesisHash"]
+        page.run("dwcp backup export s3://backups/demo/")
 
 
 def test_recover(here: Path) -> None:

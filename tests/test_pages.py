@@ -20,7 +20,7 @@ NAMES = sorted(
 )
 WHOLE = {
     "tutorial/local.md": "test_tutorial.py",
-    "tutorial/kubernetes.md": "kube/test_how_to.py",
+    "tutorial/kubernetes.md": "kube/test_tutorial.py",
     "how-to/operations.md": "test_handbook.py",
 }
 """Pages whose `console` blocks are all run by `pages.run`."""
@@ -31,7 +31,10 @@ NOT_RUN = {
     ],
     "how-to/kubernetes.md": [
         "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
+        "skopeo copy",  # needs a registry
     ],
+    "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
+    "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
 }
 
 

@@ -16,6 +16,7 @@ from dwcp_cli.output import RESULT, say, serialize, show
 SITES = Path(__file__).parents[2] / "examples" / "sites.yaml"
 NO_RESULT = {"top", "demo", "completion", "gateway", "console", "migrate proxy", "backup serve"}
 """Servers, live views and a shell script."""
+NO_RESULT.add("backup keygen")  # only writes the file that it is given
 
 
 def predict(output: str) -> str:

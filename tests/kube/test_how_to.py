@@ -13,7 +13,7 @@ import pytest
 from kube import product
 from kube.conftest import Make
 from kube.product import ROOT, Cluster
-from pages import DOCS, Page, run
+from pages import Page
 from sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -41,10 +41,12 @@ def wait_members(cluster: Cluster, count: int, without: str = "") -> None:
     cluster.sandbox.wait_until(missing, 400)
 
 
-def test_tutorial(image: str, tools: dict[str, str], tmp_path: Path) -> None:
-    client = tmp_path / "examples" / "kubernetes-client.yaml"
-    client.write_text(client.read_text().replace("dwcp:0.1.0", image))
-    run(DOCS / "tutorial" / "kubernetes.md", tmp_path, tools)
+def test_console(sandbox: Sandbox, image: str, tools: dict[str, str], tmp_path: Path) -> None:
+    with Page("how-to/console.md", tmp_path, tools) as page:
+        page.callback(product.install, sandbox, image)
+        page.run("helm upgrade")
+        page.sh("kubectl rollout status -n dwcp-system deployment/dwcp-operator-console")
+        page.serve("kubectl port-forward", ready="Forwarding from")
 
 
 def test_kubernetes(make: Make, image: str, tools: dict[str, str], tmp_path: Path) -> None:
@@ -64,6 +66,7 @@ def test_kubernetes(make: Make, image: str, tools: dict[str, str], tmp_path: Pat
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/restart",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/rotate-keys",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/remove-members",
+            "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/hand-over",
         )
         wait_members(demo, 4, without="demo-1")
         page.run("kubectl annotate dwcpcluster demo dwcp.dev/paused", "kubectl patch")
