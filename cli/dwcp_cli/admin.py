@@ -1,7 +1,7 @@
 """`dwcp admin` and `dwcp verify-chain`: orders with the admin key, and the chain of epochs.
 
-No replica is trusted here: a record counts by the certificate that it carries, an epoch has begun
-once a record says so.
+No replica is trusted. A record is accepted only with a valid certificate, and only a record proves
+that an epoch has begun.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from dwcp.wire.records import (
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
 from dwcp_cli.progress import progress
 
@@ -51,15 +52,7 @@ RELEASE: Final = "release"
 _decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 _decode_records: Callable[[bytes], Records] = decoder_of(Records)
 
-_data = click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+_data = data_option()
 
 
 @click.group()
@@ -162,9 +155,9 @@ def _row(record: EpochRecord) -> dict[str, object]:
 
 
 Change = Callable[[AdminSwitch], AdminSwitch]
-"""What an order says besides the present members and protocol."""
+"""The changes that an order makes to the current members and protocol."""
 Fits = Callable[[EpochRecord], bool]
-"""True for a later record that says what was ordered."""
+"""True for a later record that matches the order."""
 
 
 def _ordered(data_dir: Path, timeout_s: float, change: Change, fits: Fits) -> EpochRecord:
@@ -190,7 +183,7 @@ async def order_epoch(
     known: Sequence[CertifiedRecord] = (),
     trust: Trust = pinned,
 ) -> EpochRecord | None:
-    """Order it for whatever epoch is present, until a later one has begun that fits."""
+    """Repeat the order for the current epoch until a later epoch matches it."""
     ends_s = time.monotonic() + timeout_s
     async with aiohttp.ClientSession() as http:
         chain = await follow(http, genesis, known, trust)
@@ -221,7 +214,7 @@ async def newest_chain(genesis: EpochRecord, data_dir: Path) -> RecordChain:
 
 
 def _trust(data_dir: Path) -> Trust:
-    """What members' certificates are held against: an authority in the directory, or records."""
+    """How to verify members' certificates: with the directory's authority, or the records."""
     try:
         return trust_in(data_dir)
     except BadCluster as error:
@@ -297,7 +290,7 @@ async def _call(
     body: bytes | None = None,
     trust: Trust = pinned,
 ) -> bytes | None:
-    """The body of a member's good answer, or None."""
+    """The body of a member's successful response, or None."""
     url = f"{member.client.rstrip('/')}/dwcp/v1/{path}"
     try:
         async with (
@@ -310,7 +303,7 @@ async def _call(
 
 
 def genesis_of(data_dir: Path) -> EpochRecord:
-    """The genesis in a cluster's directory, checked; ends the command when there is none."""
+    """Load and verify the genesis in a cluster's directory. Exits if there is none."""
     return signed_genesis(data_dir).record
 
 
@@ -328,7 +321,7 @@ def signed_genesis(data_dir: Path) -> SignedGenesis:
 
 
 def admin_key(data_dir: Path) -> Ed25519Signer:
-    """The admin's key in a cluster's directory; ends the command when there is none."""
+    """Load the admin key from a cluster's directory. Exits if there is none."""
     try:
         return Ed25519Signer.load(data_dir / "admin.key")
     except KeyFileError as error:

@@ -23,21 +23,14 @@ from dwcp_cli.backups.catalog import Catalog, time_text
 from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.storage import open_storage
 from dwcp_cli.fetch_backup import NotTakenError
+from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_BROKEN: Final = 1
 EXIT_NO_ANSWER: Final = 4
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
-_data = click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory, or a client's mounted Secret.",
-)
+_data = data_option(help="The local cluster's directory, or a client's mounted Secret.")
 
 
 class _Hash(click.ParamType[bytes]):

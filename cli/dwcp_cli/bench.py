@@ -1,9 +1,9 @@
 """`dwcp bench`: how fast a cluster answers, in a closed loop: each client waits for its answer.
 
-All clients are tasks that share one `dwcp.Client`, which folds what waits into signed envelopes;
-`--no-fold` gives each operation an envelope of its own. Every answer is verified. Counted is what
-was answered between the end of the warm-up and the end of the time, whenever it had begun; an
-error counts, too, when it comes later.
+All clients are tasks that share one `dwcp.Client`, which batches waiting operations into signed
+envelopes; `--no-fold` gives each operation an envelope of its own. Every answer is verified. An
+operation counts if it is answered between the warm-up and the end of the run, regardless of when it
+started. Errors after the end count too.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 from dwcp_cli.progress import progress
 
@@ -31,28 +32,28 @@ EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
 PREFIX: Final = b"dwcp-bench/"
 BUCKET: Final = 1.01
-"""Latencies are counted in buckets one hundredth wide, so that memory is bounded."""
+"""Latencies are counted in buckets 1% wide, so that memory is bounded."""
 PAUSE_S: Final = 0.01
-"""After an error, so that a cluster that is down is not asked in a tight loop."""
+"""The pause after an error. It avoids a tight loop while the cluster is down."""
 FILL_AT_ONCE: Final = 64
 OPERATION_MS_MAX: Final = 10_000
 READ_SHARE: Final = {"write": 0.0, "read": 1.0, "mixed": 0.5}
 
 
 class Latencies:
-    """Counts of latencies, within one hundredth."""
+    """A histogram of latencies, accurate to 1%."""
 
     def __init__(self) -> None:
         self.count = 0
         self._buckets: Counter[int] = Counter()
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Record one latency."""
         self.count += 1
         self._buckets[round(math.log(max(seconds, 1e-6), BUCKET))] += 1
 
     def percentile_ms(self, percent: float) -> float | None:
-        """The latency below which this share lies, in ms; None without any."""
+        """The latency at this percentile in ms, or None without samples."""
         left = math.ceil(self.count * percent / 100)
         for bucket in sorted(self._buckets):
             left -= self._buckets[bucket]
@@ -63,7 +64,7 @@ class Latencies:
 
 @dataclass
 class Load:
-    """What is asked, and what came of it."""
+    """A benchmark's settings and results."""
 
     kind: str
     clients: int
@@ -77,7 +78,7 @@ class Load:
     sent: int = 0
 
     async def run(self, client: Client) -> float:
-        """Fill the keys if there will be reads, then load the cluster; the seconds measured."""
+        """Write the keys that reads need, then run the load. Returns the measured seconds."""
         await client.put(PREFIX, b"", timeout_ms=OPERATION_MS_MAX)  # the cluster answers
         if READ_SHARE[self.kind] > 0:
             with progress("writing the keys"):
@@ -99,7 +100,7 @@ class Load:
             await client.execute(*(PutRequest(_key(number), value) for number in numbers))
 
     async def _one(self, client: Client, dice: random.Random, began_s: float, end_s: float) -> None:
-        """One client: an operation, its answer, the next one, until the time is over."""
+        """Run one client: send one operation at a time until the time is up."""
         from dwcp.errors import DWCPError
 
         value = dice.randbytes(self.value_bytes)
@@ -125,7 +126,7 @@ class Load:
                     self.latencies.add(done_s - sent_s)
 
     def report(self, seconds: float) -> dict[str, object]:
-        """The figures; milliseconds within one hundredth."""
+        """The results. Latencies are in milliseconds, accurate to 1%."""
         return {
             "kind": self.kind,
             "clients": self.clients,
@@ -154,15 +155,7 @@ def _key(number: int) -> bytes:
 @click.option("--serializable", is_flag=True, help="Allow stale reads: f+1 equal replies.")
 @click.option("--no-fold", is_flag=True, help="One operation in each envelope.")
 @OUTPUT
-@click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The cluster's directory.",
-)
+@data_option(help="The cluster's directory.")
 def bench(
     kind: str,
     clients: int,
@@ -213,7 +206,7 @@ def bench(
 
 
 def _conditions(client: Client, *, folded: bool) -> dict[str, object]:
-    """What the figures were taken under."""
+    """The conditions of the measurement."""
     genesis = client.genesis
     return {
         "replicas": len(genesis.members),

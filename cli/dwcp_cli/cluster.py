@@ -17,6 +17,7 @@ import click
 
 from dwcp.wire.modes import describe_network
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 
 if TYPE_CHECKING:
@@ -74,15 +75,7 @@ class _PortOrOff(click.ParamType[int | None]):
         return int(text)
 
 
-_data_option = click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+_data_option = data_option(type=click.Path(path_type=Path))
 
 
 def _fail(message: str, code: int) -> NoReturn:

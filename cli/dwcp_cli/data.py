@@ -18,6 +18,7 @@ from dwcp.client import Client
 from dwcp.results import DeleteResult, Header, PutResult, RangeResult
 from dwcp.wire.operations import KeyValue
 from dwcp_cli.interrupt import if_interrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_REFUSED: Final = 1
@@ -41,7 +42,7 @@ class LeaseId(click.ParamType[int]):
     def convert(
         self, value: str | int, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        """The id, which has a sign."""
+        """Parse the id as a signed integer."""
         if isinstance(value, int):
             return value
         try:
@@ -77,15 +78,7 @@ def options(command: _Command) -> _Command:
             help="How long to wait for enough replies.",
         ),
         OUTPUT,
-        click.option(
-            "--data",
-            "data_dir",
-            type=click.Path(path_type=Path, file_okay=False),
-            default=Path(".dwcp"),
-            show_default="./.dwcp",
-            metavar="DIR",
-            help="The local cluster's directory.",
-        ),
+        data_option(),
     ):
         command = option(command)
     return command
@@ -177,7 +170,7 @@ def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
 def with_client(
     data_dir: Path, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
 ) -> _T:
-    """Run one operation; liars are named, errors end the command with their exit code."""
+    """Run one operation and report any liars. On an error, exit with its code."""
 
     async def session() -> _T:
         client = Client.from_directory(
@@ -216,7 +209,7 @@ def print_pairs(pairs: tuple[KeyValue, ...]) -> None:
 
 
 def print_result(header: Header, fields: dict[str, Any], output: str) -> None:
-    """A header, and these fields beside it."""
+    """Print a header together with these fields."""
     head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
     click.echo(serialize({"header": head, **fields}, output))
 

@@ -24,6 +24,7 @@ from dwcp.documents.file import DocumentFileBusy, DocumentFileError
 from dwcp.wire.gossip import sign_read_token
 from dwcp_cli.data import EXIT_NO_CLUSTER, EXIT_REFUSED
 from dwcp_cli.interrupt import if_interrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import JSON_RESULT, RESULT, show
 
 EXIT_LOCAL: Final = 6
@@ -55,15 +56,7 @@ def options(command: _Command) -> _Command:
         click.option(
             "--via", multiple=True, metavar="MEMBER", help="Talk to this member only; repeatable."
         ),
-        click.option(
-            "--data",
-            "data_dir",
-            type=click.Path(path_type=Path, file_okay=False),
-            default=Path(".dwcp"),
-            show_default="./.dwcp",
-            metavar="DIR",
-            help="Directory with the genesis, the client key and the offline copy.",
-        ),
+        data_option(help="Directory with the genesis, the client key and the offline copy."),
     ):
         command = option(command)
     return command

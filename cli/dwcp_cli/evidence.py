@@ -1,7 +1,8 @@
 """`dwcp evidence`: proofs against members that lied, shown, kept in a file, checked offline.
 
-A proof is two signatures, made under the record of one epoch; that record is proven by the chain of
-records from genesis on, which a file of proofs carries with it, and an anchor by the admin key.
+A proof consists of two signatures, made under one epoch's record. The chain of records from genesis
+proves that record, together with an anchor signed by the admin. An exported file includes the
+chain.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ def verify(
 
 
 def _read(file: Path) -> tuple[list[tuple[object, object]], tuple[CertifiedRecord, ...]]:
-    """The proofs in an exported file, with whom each convicts, and its epoch records."""
+    """Read an exported file: its proofs, the members they convict, and its epoch records."""
     try:
         told = json.loads(file.read_text())
         shown = [(proof["member"], proof["proof"]) for proof in told["proofs"]]
@@ -110,7 +111,7 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], where: str
 
 
 def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:
-    """See that the admin vouches for the records up to `epoch`, or warn that nobody does."""
+    """Check that the admin vouches for the records up to `epoch`, or warn that nobody does."""
     if file is None:
         if epoch:
             click.echo(f"warning: {STOLEN_KEYS}", err=True)
@@ -176,7 +177,7 @@ def _judge(chain: RecordChain, encoded: object) -> dict[str, Any] | None:
 async def _collect(chain: RecordChain) -> list[object]:
     """Collect the members' proofs, unverified. Members that do not answer are skipped.
 
-    Takes the epoch records that they show into the chain, where they hold.
+    Also adds the members' valid epoch records to the chain.
     """
     import aiohttp
 
@@ -187,7 +188,7 @@ async def _collect(chain: RecordChain) -> list[object]:
     async def ask(session: aiohttp.ClientSession, member: Member) -> list[object]:
         try:
             url = f"{member.client}/dwcp/v1/evidence"
-            # unverified TLS: a proof is believed by the signatures in it
+            # TLS is not verified: a proof's signatures authenticate it
             async with session.get(url, ssl=False) as response:
                 body = await read_body(response, ANSWER_BYTES_MAX)
                 return [proof["proof"] for proof in json.loads(body)]
@@ -203,7 +204,7 @@ async def _collect(chain: RecordChain) -> list[object]:
 
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
     async with aiohttp.ClientSession(timeout=timeout) as session:
-        # unverified TLS: a record is believed by the certificate in it
+        # TLS is not verified: a record's certificate authenticates it
         epoch, members = chain.current.epoch, chain.current.members
         for records in await asyncio.gather(
             *(records_of(session, member, epoch, trust=False) for member in members)

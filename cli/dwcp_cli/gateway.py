@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
+from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, show
 
 if TYPE_CHECKING:
@@ -66,15 +67,7 @@ class Options:
 
 
 @click.command()
-@click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="Directory with genesis.msgpack and client.key.",
-)
+@data_option(help="Directory with genesis.msgpack and client.key.")
 @click.option(
     "--listen",
     type=Address(),

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import click
 
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -25,15 +26,7 @@ EXIT_REFUSED: Final = 1
 EXIT_BAD_MANIFEST: Final = 2
 EXIT_NO_CLUSTER: Final = 3
 
-DATA: Final = click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+DATA: Final = data_option()
 TIMEOUT: Final = click.option(
     "--timeout",
     "timeout_s",

@@ -28,6 +28,7 @@ from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
 from dwcp_cli.interrupt import uninterrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
@@ -55,15 +56,7 @@ class Left:
 
 
 @click.command()
-@click.option(
-    "--data",
-    "data_dir",
-    type=_directory,
-    default=Path(".dwcp"),
-    metavar="DIR",
-    show_default="./.dwcp",
-    help="The cluster that lost its quorum.",
-)
+@data_option(help="The cluster that lost its quorum.")
 @click.option(
     "--to",
     "new_dir",
@@ -119,7 +112,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
 async def _survivors(
     genesis: EpochRecord, known: Sequence[CertifiedRecord], admin: Ed25519Signer, directory: Path
 ) -> Left:
-    """Take a backup of every member that answers, keep the one that goes furthest.
+    """Take a backup from every member that answers, and keep the newest.
 
     Raises NotTakenError, also when a quorum answers.
     """
@@ -183,7 +176,7 @@ def _prepare(data_dir: Path, new_dir: Path, left: Left) -> None:
             shutil.copytree(source, new_dir / name)
         elif source.exists():
             shutil.copy2(source, new_dir / name)
-    # before a cluster is there, its directory may hold keys and a manifest only
+    # until a cluster exists, its directory may contain only keys and a manifest
     backup = new_dir.with_name(f"{new_dir.name}{fetch_backup.SUFFIX}")
     left.best.path.replace(backup)
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())

@@ -20,12 +20,13 @@ from typing import Final
 import click
 
 from dwcp_cli.interrupt import uninterrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
 COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
-"""Of each member's log; the end is kept."""
+"""The size limit for each member's log. The end is kept."""
 SECRET: Final = re.compile(
     r"(?i)([\"']?[\w.-]*(?:passw|secret|token|private.?key)[\w.-]*[\"']?\s*[:=]\s*)"
     r"(\"[^\"]*\"|'[^']*'|[^\s,}]+)"
@@ -40,15 +41,7 @@ data, but names of hosts, clients and members. Look through the files before you
 
 
 @click.command()
-@click.option(
-    "--data",
-    "data_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(".dwcp"),
-    show_default="./.dwcp",
-    metavar="DIR",
-    help="The local cluster's directory.",
-)
+@data_option()
 @click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data.")
 @click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace.")
 @click.option(
@@ -102,7 +95,7 @@ def of_kubernetes(cluster: str, namespace: str) -> Iterator[tuple[str, str]]:
 
 
 def output(*command: str) -> str:
-    """What a command prints. A failure is part of the report, and ends nothing."""
+    """A command's output. A failure goes into the report instead of aborting it."""
     try:
         done = subprocess.run(  # noqa: S603 - no shell
             command, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=False

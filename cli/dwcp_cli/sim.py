@@ -341,7 +341,7 @@ def explore(
 
 
 def _explored(found: Explored) -> str:
-    """What an exploration has seen, or the inputs that lead to what was broken."""
+    """Summarize an exploration, or list the inputs that lead to a violation."""
     bound = found.bound
     limit = f"{bound.states_max} states, {bound.depth_max} steps, {bound.delays_max} disturbances"
     end = "all of it" if found.complete else "all within the bound"

@@ -53,7 +53,7 @@ def watch(
     try:
         with suppress(KeyboardInterrupt):
             with_client(data_dir, timeout_s, run)
-    except BrokenPipeError:  # whoever read this has gone; nothing is left to be said
+    except BrokenPipeError:  # the reader closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

@@ -18,6 +18,7 @@ import click
 
 from dwcp_cli.gateway import EXIT_ADDRESS, EXIT_NO_CLUSTER, Address, tls_files
 from dwcp_cli.interrupt import if_interrupted
+from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -122,15 +123,9 @@ def _side_options(command: _Command) -> _Command:
     run = click.option("--to", "target", metavar="URL", help="Copy to the gateway at this URL.")(
         run
     )
-    run = click.option(
-        "--data",
-        "data_dir",
-        type=click.Path(path_type=Path, file_okay=False),
-        default=Path(".dwcp"),
-        show_default="./.dwcp",
-        metavar="DIR",
-        help="Copy to the cluster whose genesis.msgpack and client.key are in DIR.",
-    )(run)
+    run = data_option(help="Copy to the cluster whose genesis.msgpack and client.key are in DIR.")(
+        run
+    )
     run = _endpoint_options("", "etcd")(run)
     source_option = click.option(
         "--from", "source", metavar="URL[,URL...]", help="etcd's endpoints. Required."
@@ -347,7 +342,7 @@ async def _copy(sides: Sides) -> None:
             reaching = asyncio.create_task(follower.reached(newest))
             await asyncio.wait((following, reaching), return_when=asyncio.FIRST_COMPLETED)
             if following.done():
-                following.result()  # raises why
+                following.result()  # raises the task's error
             revision, own_revision = follower.revision, follower.own_revision
             _say("comparing both sides")
             with progress("comparing"):
@@ -376,7 +371,7 @@ def _say_result(etcd: Digest, dwcp: Digest, leases: int) -> None:
 
 
 async def _report(follower: Follower) -> None:
-    """Say how far the copy is."""
+    """Print the copy's progress."""
     terminal = sys.stderr.isatty()
     while not follower.revision:
         if follower.progress.total:

@@ -121,10 +121,10 @@ def _manifest(replicas: int, namespace: str) -> DWCPCluster:
 
 
 def _carry_out(cluster: Cluster, seed: int, root: Path, duration_s: float) -> Result:
-    """Run it, and stop everything at the end, whatever the end is."""
+    """Run the test, and always stop everything afterwards."""
     from dwcp_cli.torture.run import Run
 
-    # it warns of commands that end at the moment when they are cut off
+    # it warns about commands that exit just as they are killed
     logging.getLogger("asyncio").setLevel(logging.ERROR)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
@@ -142,14 +142,14 @@ def _carry_out(cluster: Cluster, seed: int, root: Path, duration_s: float) -> Re
 
 
 class _Progress:
-    """Says now and then how far it is: in one line on a terminal, else at most once a minute."""
+    """Prints progress: in one updated line on a terminal, otherwise at most once a minute."""
 
     def __init__(self, duration_s: float) -> None:
         self._every_s = 1.0 if sys.stderr.isatty() else min(60.0, duration_s / 10)
         self._next_s = 0.0
 
     def __call__(self, result: Result, left_s: float) -> None:
-        """Say it, if it is time to."""
+        """Print the progress if it is due."""
         if time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + self._every_s
