@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import uvloop
+
+from dwcp.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
@@ -117,7 +118,7 @@ def main() -> None:
     parser.add_argument("--write", type=Path, help="Put the table into this page.")
     options = parser.parse_args()
     found: Found = defaultdict(dict)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         for members in options.members:
             for protocol in PROTOCOLS:
                 rows = runner.run(measure(members, protocol, options))

@@ -25,7 +25,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import uvloop
+
+from dwcp.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
@@ -177,7 +178,7 @@ def main() -> None:
     parts: list[Part] = []
     with (
         tempfile.TemporaryDirectory() as directory,
-        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+        asyncio.Runner(loop_factory=EventLoop) as runner,
     ):
         data = Path(directory) / "d"
         dwcp(data, "up", "-f", str(ROOT / "examples/quickstart.yaml"), "--detach")

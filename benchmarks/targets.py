@@ -23,7 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import uvloop
+
+from dwcp.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
@@ -154,7 +155,7 @@ def main() -> None:
     options = parser.parse_args()
     git = ["git", "rev-parse", "--short", "HEAD"]
     commit = subprocess.run(git, capture_output=True, text=True, check=True).stdout.strip()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         rows = [runner.run(measured(site, options.seconds)) for site in SITES]
     text = page(rows, options.seconds, commit)
     print(text)

@@ -21,9 +21,9 @@ from multiprocessing.synchronize import Barrier
 from typing import Any
 
 import grpc
-import uvloop
 
 from dwcp.client import Client
+from dwcp.event_loop import EventLoop
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_cli.bench import Latencies
 
@@ -46,7 +46,7 @@ def dwcp(directory: str, start: Barrier, seconds: float) -> tuple[list[float], i
                 taken.append(time.perf_counter() - began_s)
             return taken, 0
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(run())
 
 

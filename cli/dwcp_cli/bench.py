@@ -173,10 +173,9 @@ def bench(
 
     Writes keys that begin with "dwcp-bench/". Exit code 1 when there were errors.
     """
-    import uvloop
-
     from dwcp import errors
     from dwcp.client import Client
+    from dwcp.event_loop import EventLoop
     from dwcp.garbage_collection import collect_rarely
     from dwcp.operation_queue import REPLICA_WINDOW, Limits
 
@@ -192,7 +191,7 @@ def bench(
             return found
 
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
             found = runner.run(measure())
     except errors.BadCluster as error:
         click.echo(f"Error: {error}", err=True)

@@ -182,13 +182,12 @@ def _run_workers(options: Options, count: int) -> int:
 
 
 def _run(options: Options) -> None:
-    import uvloop
-
     from dwcp import errors
+    from dwcp.event_loop import EventLoop
     from dwcp.gateway.logins import BadUsersError
 
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
             runner.run(_serve(options))
     except errors.BadCluster as error:
         click.echo(f"Error: {error}", err=True)

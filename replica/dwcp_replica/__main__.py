@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, get_args
 
 import click
-import uvloop
 
+from dwcp.event_loop import EventLoop
 from dwcp.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
@@ -202,7 +202,7 @@ def _command(
 
 def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
     """Run the event loop; a fault anywhere in it ends the process with its story."""
-    loop_factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] = EventLoop
     if os.environ.get("DWCP_NO_UVLOOP") == "1":
         _log.warning("uvloop-off", extra={"detail": "DWCP_NO_UVLOOP=1: plain asyncio, slower"})
         loop_factory = asyncio.new_event_loop

@@ -407,9 +407,8 @@ async def _stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
 
 def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
     """Run a command. Errors end it with their exit code."""
-    import uvloop
-
     from dwcp import errors
+    from dwcp.event_loop import EventLoop
     from dwcp_cli.migrate.following import MigrationError
 
     if not sides.source.urls:
@@ -418,7 +417,7 @@ def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
     try:
         with (
             if_interrupted("The copy is not complete. Run the same command again to continue."),
-            asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+            asyncio.Runner(loop_factory=EventLoop) as runner,
         ):
             runner.run(work)
     except errors.BadCluster as error:
