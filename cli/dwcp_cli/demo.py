@@ -164,13 +164,19 @@ class Cluster:
         if (self.root / "cluster.json").exists():
             self._dwcp("down", "--data", str(self.root))
 
-    def _dwcp(self, *arguments: str) -> None:
+    async def proofs(self) -> list[dict[str, Any]]:
+        """The verified proofs against members, from `dwcp evidence`."""
+        options = ("--data", str(self.root), "-o", "json")
+        return list(json.loads(await asyncio.to_thread(self._dwcp, "evidence", *options)))
+
+    def _dwcp(self, *arguments: str) -> str:
         command = [sys.executable, "-c", "from dwcp_cli import main; main()", *arguments]
         done = subprocess.run(  # noqa: S603 - our own interpreter and module
             command, capture_output=True, text=True, check=False, timeout=180
         )
         if done.returncode != 0:
             raise DemoFailedError(f"dwcp {arguments[0]} failed:\n{done.stdout}{done.stderr}")
+        return done.stdout
 
     async def status(self) -> dict[str, Any]:
         """What `dwcp status -o json` prints."""
@@ -294,13 +300,13 @@ class Story:
         await self._writes(50, at)
         pause_ms = self.load.longest_pause_ms(at)
         self._row("hand-over", f"{before['primary']} (SIGTERM) to {liar}; pause {pause_ms} ms")
-        evidence = await wait_for(f"f+1 members name {liar}", lambda: self._evidence(liar))
+        evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         after = await wait_for(f"{liar} no longer leads", lambda: self._led_by_another(liar))
         await self._writes(50, time.monotonic())
         await self._restarted(str(before["primary"]), pid)
         checked = await self.load.check_all()
-        self._row("liar leads, lies", f"{liar}; ByzantineFault: {evidence}")
+        self._row("liar leads, lies", f"{liar} is replaced; proof: {evidence}")
         where = f"epoch {after['epoch']}, view {after['view']}"
         self._row("liar deposed", f"{where}, primary {after['primary']}")
         self._row("liar caught", f"the client got answers of {liar} that f+1 others contradict")
@@ -312,11 +318,13 @@ class Story:
         return liar
 
     async def _evidence(self, liar: str) -> str | None:
-        """The evidence of f+1 members, once it appears in the cluster's status."""
-        conditions: list[dict[str, str]] = (await self.cluster.status())["conditions"]
-        fault: dict[str, str] = next(c for c in conditions if c["type"] == "ByzantineFault")
-        named = fault["status"] == "True" and fault["message"].startswith(f"{liar}: ")
-        return fault["message"].removeprefix(f"{liar}: ") if named else None
+        """Describe the proof against the liar, once the operator has replaced it."""
+        if any(member["name"] == liar for member in (await self.cluster.status())["members"]):
+            return None
+        for proof in await self.cluster.proofs():
+            if proof["member"] == liar:
+                return f"{proof['kind']} (view {proof['view']}, index {proof['index']})"
+        return None
 
     async def _seen_by_client(self, liar: str) -> bool | None:
         return liar in self.load.client.liars or None

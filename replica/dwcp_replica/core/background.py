@@ -30,6 +30,7 @@ PARTS: Final = {
     "connections": Part("voting: keeps the connections to the other members", vital=True),
     "genesis": Part("asking other members for the genesis, before the first start"),
     "farewells": Part("closing the connections of former members"),
+    "proofs": Part("keeping the proofs against members after their replacement"),
     "answers": Part("answering clients' requests"),
     "reads": Part("answering reads beside the log"),
     "watches": Part("telling clients about changes"),

@@ -64,7 +64,7 @@ def archive_segments(paths: Sequence[Path], archive: Path, binding: bytes) -> No
     header = SegmentHeader(last, 1, binding, secrets.token_bytes(SALT_BYTES))
     record_bytes = encode_record(header, 1, msgspec.msgpack.encode(kept))
     if not archive.is_dir():
-        archive.mkdir()
+        archive.mkdir(exist_ok=True)
         sync_directory(archive.parent)
     replace_file(archive / f"{last:016d}{_SUFFIX}", header.encode() + record_bytes)
 

@@ -399,7 +399,7 @@ class ReplicaProcess:
 
     def evidence(self) -> list[EvidenceView]:
         """The proofs against members that this replica holds."""
-        return [] if self.running is None else process_status.evidence(self.running)
+        return [] if self.running is None else list(self.running.proofs.by_member.values())
 
     def refresh_metrics(self) -> None:
         """Update the gauges."""

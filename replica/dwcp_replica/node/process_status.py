@@ -9,13 +9,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Literal
 
-import msgspec
-
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
     EvidenceSummary,
-    EvidenceView,
     ModesView,
     NetworkView,
     PeerView,
@@ -82,17 +79,6 @@ def illness_of(hindrance: str | None, running: RunningReplica | None) -> str | N
     if hindrance is not None:
         return hindrance
     return "it does not run" if running is None else running.pulse.illness()
-
-
-def evidence(running: RunningReplica) -> list[EvidenceView]:
-    """The proofs against members, with what proves them."""
-    return [
-        EvidenceView(
-            proof=msgspec.msgpack.encode(found.evidence),
-            **_summary(running.record, found),
-        )
-        for found in running.engine.standing.evidence
-    ]
 
 
 def refresh(metrics: ReplicaMetrics, hindrance: str | None, running: RunningReplica | None) -> None:
@@ -190,9 +176,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "pending_requests": standing.pending,
         "commit_age_ms": running.pulse.commit_age_ms,
         "mute": standing.mute,
-        "evidence": tuple(
-            EvidenceSummary(**_summary(running.record, found)) for found in standing.evidence
-        ),
+        "evidence": tuple(_summary(running.record, found) for found in standing.evidence),
         "peers": _peers(running),
     }
 
@@ -239,14 +223,9 @@ def _network(network: Reach) -> NetworkView:
     return NetworkView(network.rtt_us, network.jitter_us, network.loss, network.rate_bps)
 
 
-def _summary(record: EpochRecord, found: EvidenceFound) -> dict[str, Any]:
+def _summary(record: EpochRecord, found: EvidenceFound) -> EvidenceSummary:
     header = found.evidence.first
-    return {
-        "member": record.members[found.member].name,
-        "kind": found.kind,
-        "view": header.term,
-        "index": header.index,
-    }
+    return EvidenceSummary(record.members[found.member].name, found.kind, header.term, header.index)
 
 
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:

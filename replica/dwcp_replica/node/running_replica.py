@@ -9,6 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.gossip import GossipMessage
@@ -18,6 +20,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.rekey import KeyRequest, NextKey, show_key
 from dwcp.wire.signing import Signer
+from dwcp.wire.status import EvidenceView
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import (
@@ -49,6 +52,7 @@ from dwcp_replica.core.epochs.directory import OUTSIDERS
 from dwcp_replica.durable import (
     DataDirectory,
 )
+from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.admission import Admission
 from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature
@@ -153,6 +157,20 @@ class RunningReplica:
         )
         self._set_up_documents(found, signer)
         self._set_up_network(found, signer, features)
+        self._set_up_proofs()
+
+    def _set_up_proofs(self) -> None:
+        """Load the saved proofs, and add those that reached only the log before a crash."""
+        self.proofs = ProofArchive(self._directory.archive_path)
+        self.supervisor.guard("proofs", self.proofs.load)()
+        for found in self.engine.standing.evidence:
+            self.supervisor.guard("proofs", self._keep_proof)(found)
+
+    def _keep_proof(self, found: EvidenceFound) -> None:
+        liar, header = self.record.members[found.member], found.evidence.first
+        encoded = msgspec.msgpack.encode(found.evidence)
+        proof = EvidenceView(liar.name, found.kind, header.term, header.index, encoded)
+        self.proofs.add(liar.identity, proof)
 
     def _set_up_documents(self, found: Recovered, signer: Signer) -> None:
         """Open the shared documents, and prepare the votes on deleting their old edits."""
@@ -453,6 +471,7 @@ class RunningReplica:
                 self._publish_raft(event)
             case EvidenceFound(member, kind, _):
                 metrics.evidence.labels(kind).inc()
+                self.supervisor.guard("proofs", self._keep_proof)(event)
                 self._report("byzantine-evidence", member=self._name(member), kind=kind)
             case MessageRefused(sender, kind, reason):
                 metrics.messages_refused.labels(kind, reason).inc()

@@ -12,6 +12,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.peer import Equivocation
 from dwcp.wire.records import scope_of
+from dwcp_replica.durable.proofs import ProofArchive
 from replica.harness import Place, RawClient, Tasks
 from replica.waiting import in_loop
 
@@ -194,6 +195,9 @@ async def test_a_proven_lie_is_shown_with_its_proof(tmp_path: Path) -> None:
         assert proof.first.hash() != proof.second.hash()
         name = 'dwcp_byzantine_evidence_total{kind="equivocation"}'
         assert await cluster.http.metric(honest[0], name) == 1
+    saved = ProofArchive(honest[0].data / "archive")
+    saved.load()
+    assert msgspec.json.encode(list(saved.by_member.values())) == body
 
 
 @in_loop
