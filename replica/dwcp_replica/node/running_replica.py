@@ -276,6 +276,8 @@ class RunningReplica:
         if self.mute is not None:
             return f"mute: {self.mute}"
         standing = self.engine.standing
+        if len(self.record.members) == 1 and (standing.transfer or not standing.has_state):
+            return "its state is lost, and there is no other member: restore a backup"
         if standing.transfer is not None:
             return (
                 f"fetching the state at {standing.transfer}: {standing.transfer_left} parts known"
