@@ -234,7 +234,7 @@ async def observe(
     began, there = time.monotonic(), 0
     async with asyncio.TaskGroup() as tasks:
         dispatcher = Dispatcher(tasks, make, metrics)
-        tasks.create_task(dispatcher.list_for_ever(api, CLUSTER, ()))
+        tasks.create_task(dispatcher.list_forever(api, CLUSTER, ()))
         tasks.create_task(watch(Wakes(dispatcher.wake, lambda *_: None), (), "scale"))
         while (there := await scale.available(other)) < clusters:
             assert time.monotonic() - began < PATIENCE_S, f"{there} of {clusters} are available"

@@ -230,7 +230,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
         began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             dispatcher = Dispatcher(tasks, make, metrics)
-            tasks.create_task(dispatcher.list_for_ever(api, CLUSTER, ()))
+            tasks.create_task(dispatcher.list_forever(api, CLUSTER, ()))
             while await available(api) < clusters:
                 await asyncio.sleep(1)
             made_s = time.monotonic() - began

@@ -124,7 +124,7 @@ def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
         try:
             shown = msgspec.json.decode(file.read_bytes(), type=Anchor)
         except msgspec.DecodeError as error:
-            _fail(EXIT_BROKEN, f"{file} is no anchor: {error}")
+            _fail(EXIT_BROKEN, f"{file} is not an anchor: {error}")
         if (fault := chain.anchor_fault(shown)) is not None:
             _fail(EXIT_BROKEN, fault)
     else:

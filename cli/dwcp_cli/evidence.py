@@ -119,7 +119,7 @@ def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:
     try:
         anchor = msgspec.json.decode(file.read_bytes(), type=Anchor)
     except msgspec.DecodeError as error:
-        _fail(f"{file} is no anchor: {error}", EXIT_PROVES_NOTHING)
+        _fail(f"{file} is not an anchor: {error}", EXIT_PROVES_NOTHING)
     if (fault := chain.anchor_fault(anchor)) is not None:
         _fail(fault, EXIT_PROVES_NOTHING)
 

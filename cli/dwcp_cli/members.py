@@ -166,7 +166,7 @@ def _check_names(tree: dict[str, Any], names: tuple[str, ...]) -> None:
     members = [member["name"] for member in tree["members"]]
     if unknown := [name for name in names if name not in members]:
         where = f"epoch {tree['epoch']}: its members are {', '.join(members)}"
-        _fail(f"{unknown[0]} is no member of {where}", EXIT_REFUSED)
+        _fail(f"{unknown[0]} is not a member of {where}", EXIT_REFUSED)
 
 
 def _print_epoch(status: ClusterStatus) -> None:

@@ -27,7 +27,7 @@ def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
         return None
     return errors.Refused(
         errors.PERMISSION_DENIED,
-        f"the key {key.hex()[:12]}... is no client of cluster {record.cluster} in epoch "
+        f"the key {key.hex()[:12]}... is not a client of cluster {record.cluster} in epoch "
         f"{record.epoch}: it was revoked, or is another cluster's, or epochs.msgpack beside it is "
         "old; use the files that were made with the client",
     )

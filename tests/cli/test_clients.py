@@ -53,18 +53,18 @@ def test_clients_come_change_their_keys_and_go(cluster: Local, tmp_path: Path) -
 
     ok(cluster, "rotate-key", "web")
     ok(cluster, "export", "web", str(second))
-    assert "is no client of cluster quickstart in epoch 2" in put(first, "web/a")
+    assert "is not a client of cluster quickstart in epoch 2" in put(first, "web/a")
     assert put(second, "web/a") == "written"
     assert "permission denied" in put(second, "other"), "the same rights"
 
     assert "epoch 3: default\n" in ok(cluster, "revoke", "web")
-    assert "is no client of cluster quickstart in epoch 3" in put(second, "web/a")
+    assert "is not a client of cluster quickstart in epoch 3" in put(second, "web/a")
     ok(cluster, "add", "web")
-    assert "is no client" in put(second, "web/a"), "its name came back with another key"
+    assert "is not a client" in put(second, "web/a"), "its name came back with another key"
     assert "web" in ok(cluster, "list")
     for refused, sentence in (
         (("revoke", "default"), "the first name in spec.clients cannot be changed"),
-        (("revoke", "nobody"), "nobody is no client"),
+        (("revoke", "nobody"), "nobody is not a client"),
         (("add", "web"), "web is a client already"),
         (("add", "No_Label"), "is not a DNS label"),
     ):

@@ -106,7 +106,7 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(cluster: Lo
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],
     )
     done = cluster.dwcp("admin rotate-key", "quickstart-9")
-    assert (done.returncode, "is no member of epoch 2" in done.stderr) == (1, True)
+    assert (done.returncode, "is not a member of epoch 2" in done.stderr) == (1, True)
 
 
 def test_a_member_that_lost_its_volume_comes_back_as_another(cluster: Local) -> None:
@@ -134,7 +134,7 @@ def test_four_become_seven_and_four_again_under_load(cluster: Local, tmp_path: P
         (members.scale, "--replicas=5", "spec.replicas=5 is not 3f+1: use 4 or 7"),
         (members.add, "1", "spec.replicas=5 is not 3f+1"),
         (members.remove, first[0], "spec.replicas=3 is not 3f+1"),
-        (members.replace, "quickstart-6", "is no member of epoch 2"),
+        (members.replace, "quickstart-6", "is not a member of epoch 2"),
     ):
         # in this process: to start another one takes longer than the command
         done = CliRunner().invoke(command, [argument, "--data", str(cluster.root)])

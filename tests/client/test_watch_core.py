@@ -34,7 +34,7 @@ class Watching:
         self.watch = self.core.add(b"k", b"\0", 1, prev_kv=True)
 
     def stranger(self, number: int) -> Member:
-        """Somebody who is no member yet."""
+        """Somebody who is not a member yet."""
         key = Ed25519Signer(digest("test-key", b"stranger %d" % number))
         self.keys[key.public_key] = key
         url = f"http://127.0.0.1:{number}"

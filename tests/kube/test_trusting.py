@@ -64,7 +64,7 @@ def test_clients_come_change_their_keys_and_go(cluster: Cluster, image: str) -> 
 
     patch(cluster, clients=["default"], access=None)
     wait_clients(cluster, lambda now: set(now) == {"default"})
-    assert "is no client" in put_as_web(cluster, "web/a")
+    assert "is not a client" in put_as_web(cluster, "web/a")
     cluster.sandbox.kubectl("delete", "pod", f"{cluster.name}-app", cluster.where)
     cluster.start_client(image)
     cluster.put("with", "the key of today")

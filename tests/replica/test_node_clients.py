@@ -58,14 +58,16 @@ async def test_a_client_comes_goes_and_its_name_comes_back_with_another_key(tmp_
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         first, web, again = cluster.client, Ed25519Signer.generate(), Ed25519Signer.generate()
-        with pytest.raises(errors.BadCluster, match="is no client of cluster test in epoch 0"):
+        with pytest.raises(errors.BadCluster, match="is not a client of cluster test in epoch 0"):
             connect(cluster, raw, web)
         await name_clients(cluster, raw, {"first": first.public_key, "web": web.public_key})
         async with connect(cluster, raw, web) as mine, mine.watch("k") as watch:
             await mine.put("k", "1")
             assert [event.kv.value for event in (await anext(watch)).events] == [b"1"]
             await name_clients(cluster, raw, {"first": first.public_key, "web": again.public_key})
-            with pytest.raises(errors.DWCPError, match="is no client of cluster test in epoch 2"):
+            with pytest.raises(
+                errors.DWCPError, match="not a client of cluster test in epoch 2"
+            ):
                 await mine.put("k", "late")
             with pytest.raises(errors.Refused, match=r"in epoch 2|permission denied"):
                 await anext(watch)

@@ -232,7 +232,7 @@ class LocalCluster:
         try:
             await self._dwcp("admin", "replace", name)
         except TortureError as error:
-            if "is no member" not in str(error):  # the supervisor has replaced the liar already
+            if "is not a member" not in str(error):  # the supervisor has replaced the liar already
                 raise
         while find_members(self._layout, [name]):  # noqa: ASYNC110 - another process's child
             await asyncio.sleep(0.1)

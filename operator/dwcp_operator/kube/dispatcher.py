@@ -96,7 +96,7 @@ class Dispatcher:
         beats = [self._lister + LIST_EVERY_S, *(w.beat for w in self._workers.values())]
         return max(0.0, self._clock() - min(beats))
 
-    async def list_for_ever(self, api: KubeApi, kind: Kind, namespaces: tuple[str, ...]) -> None:
+    async def list_forever(self, api: KubeApi, kind: Kind, namespaces: tuple[str, ...]) -> None:
         """Find resources for which no event has arrived."""
         while True:
             try:

@@ -111,8 +111,8 @@ class Operator:
                 tasks, self._backup_reconciler, self._metrics, count=self._metrics.backups
             )
             namespaces = self._options.namespaces
-            tasks.create_task(self._dispatcher.list_for_ever(self._api, CLUSTER, namespaces))
-            tasks.create_task(self._backups.list_for_ever(self._api, BACKUP, namespaces))
+            tasks.create_task(self._dispatcher.list_forever(self._api, CLUSTER, namespaces))
+            tasks.create_task(self._backups.list_forever(self._api, BACKUP, namespaces))
             wakes = Wakes(self._dispatcher.wake, self._backups.wake)
             tasks.create_task(watch(wakes, namespaces, self._options.identity))
 

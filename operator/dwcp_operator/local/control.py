@@ -124,7 +124,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     """
     names = open_layout(layout.root)[2].spec.clients
     if name not in {client.name for client in newest_record(layout).clients} & {*names}:
-        raise RefusedChangeError(f"{name} is no client: the clients are {', '.join(names)}")
+        raise RefusedChangeError(f"{name} is not a client: the clients are {', '.join(names)}")
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
         raise RefusedChangeError(f"{directory} holds a client's files already: name another one")

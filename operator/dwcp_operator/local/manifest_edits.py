@@ -123,4 +123,4 @@ def rotate_client_key(name: str) -> Callable[[Tree], None]:
 def _check_client(spec: Tree, name: str) -> None:
     if name not in spec["clients"]:
         known = ", ".join(spec["clients"])
-        raise RefusedChangeError(f"{name} is no client: the clients are {known}")
+        raise RefusedChangeError(f"{name} is not a client: the clients are {known}")

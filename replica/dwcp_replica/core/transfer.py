@@ -158,7 +158,7 @@ def sources(core: Core, transfer: Transfer) -> list[int]:
     honest = [m for m in known if m not in transfer.liars] or known
     first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(
         1, len(honest)
-    )  # a single member has none
+    )  # none if it is alone
     return [*honest[first:], *honest[:first]]
 
 

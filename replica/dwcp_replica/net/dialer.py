@@ -157,7 +157,7 @@ class PeerLink:
         while True:
             began_s = time.monotonic()
             try:
-                reason = await self._until_hurried(self._connect_once()) or "dialed-anew"
+                reason = await self._until_hurried(self._connect_once()) or "redialed"
             except Exception:  # noqa: BLE001 - one broken connection must not stop the others
                 _log.exception("connection-failure", extra={"peer": self._peer.name})
                 reason = "failure"

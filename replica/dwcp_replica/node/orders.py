@@ -23,7 +23,7 @@ _SENTENCES: Final = {
     "switch-count": "cannot have {n} members: Byzantine trust needs 3f+1 (4, 7, 10, ...), "
     "and Crash trust 1, 3 or 5",
     "switch-clients": "an order that names clients names at least one, each with a name and a key "
-    "of its own, which is no member's either",
+    "of its own, which is not a member's either",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",
 }
 

@@ -315,8 +315,8 @@ class RunningReplica:
         """The status message of a replica that is not a member."""
         epoch = self.record.epoch
         if self.was_member:
-            return f"removed: it is no member of epoch {epoch}, whose members are not all ready yet"
-        return f"a learner: it fetches the state, and is no member of epoch {epoch} yet"
+            return f"removed: it is not a member of epoch {epoch}, which is not ready yet"
+        return f"a learner: it fetches the state, and is not a member of epoch {epoch} yet"
 
     @property
     def signer(self) -> Signer:

@@ -82,7 +82,7 @@ async def test_one_backup_is_taken_once_and_told() -> None:
         await work.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
-        assert "dwcp.dev/cluster" not in pod["metadata"]["labels"]  # it is no member
+        assert "dwcp.dev/cluster" not in pod["metadata"]["labels"]  # it is not a member
         mounted = {v.get("secret", {}).get("secretName") for v in pod["spec"]["volumes"]}
         assert mounted == {None, "demo-client", name}  # and never the admin's key
         shown = build.data_of(server.objects["secrets", "shop", name])["permit"]

@@ -116,7 +116,7 @@ async def test_resources_of_which_no_event_came_are_found() -> None:
     async with serving() as (server, api), asyncio.TaskGroup() as tasks:
         server.put("dwcpclusters", resource())
         dispatcher = await run(rounds, tasks)
-        tasks.create_task(dispatcher.list_for_ever(api, CLUSTER, ()))
+        tasks.create_task(dispatcher.list_forever(api, CLUSTER, ()))
         await until(lambda: rounds.made == ["shop/demo"], what="the listed resource")
         cancel_all()
 
