@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -97,6 +98,12 @@ def keygen(file: Path) -> None:
     metavar="N",
     help="Take N incremental backups between two full ones.",
 )
+@click.option(
+    "--series",
+    default="",
+    metavar="NAME",
+    help="Put NAME into the file names. Each series has its own chains and retention.",
+)
 @click.option("--keep", type=click.IntRange(min=1), help="Number of full backups to keep.")
 @click.option(
     "--keep-days",
@@ -120,6 +127,7 @@ def create(
     location: str,
     key_file: Path | None,
     incremental: int,
+    series: str,
     keep: int | None,
     keep_days: int,
     every_s: float | None,
@@ -131,6 +139,8 @@ def create(
     """Take a backup of a running cluster, and check it."""
     from dwcp_cli.backups.attempt import Attempt, Policy
 
+    if not re.fullmatch("[a-z0-9.-]{0,63}", series):
+        raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     policy = Policy(incremental, keep, keep_days)
     with _reporting():
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
@@ -138,7 +148,8 @@ def create(
         code = 0
         try:
             with TemporaryDirectory() as scratch:
-                row = Attempt(data_dir, permit_file, catalog, Path(scratch)).run(policy, timeout_s)
+                attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series)
+                row = attempt.run(policy, timeout_s)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
             code = EXIT_BROKEN if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
             row = {"error": str(error)[:3000]}

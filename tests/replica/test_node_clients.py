@@ -65,9 +65,7 @@ async def test_a_client_comes_goes_and_its_name_comes_back_with_another_key(tmp_
             await mine.put("k", "1")
             assert [event.kv.value for event in (await anext(watch)).events] == [b"1"]
             await name_clients(cluster, raw, {"first": first.public_key, "web": again.public_key})
-            with pytest.raises(
-                errors.DWCPError, match="not a client of cluster test in epoch 2"
-            ):
+            with pytest.raises(errors.DWCPError, match="not a client of cluster test in epoch 2"):
                 await mine.put("k", "late")
             with pytest.raises(errors.Refused, match=r"in epoch 2|permission denied"):
                 await anext(watch)

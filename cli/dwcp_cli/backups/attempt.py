@@ -46,10 +46,11 @@ class Attempt:
     """One attempt to back up the cluster in `data_dir`."""
 
     def __init__(
-        self, data_dir: Path, permit_file: Path | None, catalog: Catalog, scratch: Path
+        self, data_dir: Path, permit_file: Path | None, catalog: Catalog, scratch: Path, series: str
     ) -> None:
         self._began_s = time.monotonic()
         self._genesis = genesis_of(data_dir)
+        self._name = self._genesis.cluster + (f"_{series}" if series else "")
         self._known = known_of(data_dir)
         self._trust = trust_in(data_dir)
         if permit_file is not None:
@@ -72,7 +73,7 @@ class Attempt:
         return row
 
     def _take(self, incremental: int, timeout_s: float) -> dict[str, object]:
-        chains = self._catalog.chains(self._genesis.cluster)
+        chains = self._catalog.chains(self._name)
         if not chains or not (incremental or max(chains[-1].files)):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
@@ -95,7 +96,7 @@ class Attempt:
                     raise
                 time.sleep(AGAIN_S)
             else:
-                name = self._catalog.next_name(self._genesis.cluster, time.time())
+                name = self._catalog.next_name(self._name, time.time())
                 return self._store(name, verified)
 
     def _extend(self, chain: Chain) -> dict[str, object]:
@@ -149,7 +150,7 @@ class Attempt:
 
     def _prune(self, keep: int, days: int) -> None:
         try:
-            for name in self._catalog.expired(self._genesis.cluster, keep, days, time.time()):
+            for name in self._catalog.expired(self._name, keep, days, time.time()):
                 self._catalog.storage.delete(name)
                 click.echo(f"removed {self._catalog.storage.url(name)}", err=True)
         except OSError as error:

@@ -156,9 +156,7 @@ def sources(core: Core, transfer: Transfer) -> list[int]:
     ahead = [m for m, one in sorted(said.items()) if one.final >= transfer.index]
     known = ahead or [m for m in range(core.n) if m != core.me]
     honest = [m for m in known if m not in transfer.liars] or known
-    first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(
-        1, len(honest)
-    )  # none if it is alone
+    first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(1, len(honest))  # none if it is alone
     return [*honest[first:], *honest[:first]]
 
 

@@ -52,6 +52,9 @@ def history(tmp_path_factory: pytest.TempPathFactory) -> History:
             broken = shutil.copytree(good, cluster.root / "broken")
             max(broken.glob("*Z.dwcpbackup")).write_bytes(b"")
             cluster.repaired = await cluster.create(broken, *options, "--keep", 1)
+            shared = shutil.copytree(good, cluster.root / "shared")
+            for _ in range(2):
+                await cluster.create(shared, "--series", "weekly", "--keep", 1)
             for path in cluster.root.glob("*/archive/*.seg"):
                 path.write_bytes(b"")
             cluster.after_gap = await cluster.create(cluster.root / "gap", *options)
@@ -233,3 +236,9 @@ async def test_members_that_send_forged_or_old_data_are_passed_over(
     finally:
         await runner.cleanup()
     assert b"".join(catalog.read(chain.name(1))) == honest
+
+
+def test_a_series_deletes_only_its_own_backups(history: History) -> None:
+    before, after = ({p.name for p in (history.root / d).iterdir()} for d in ("good", "shared"))
+    (difference,) = before ^ after
+    assert "_weekly-" in difference

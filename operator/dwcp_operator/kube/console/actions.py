@@ -28,8 +28,6 @@ from dwcp_operator.platform import StoredGenesis, UnreadableError
 
 _CODES: Final = {400: 3, 401: 16, 403: 7, 404: 5, 409: 9, 422: 3, 429: 8}
 """gRPC's codes for the API server's statuses."""
-KEEP_MAX: Final = 1000
-"""With a lower spec.keep, a single backup would delete those that a schedule has made."""
 
 
 @contextmanager
@@ -144,5 +142,5 @@ class KubeActions:
             "apiVersion": BACKUP.api_version,
             "kind": BACKUP.kind,
             "metadata": {"namespace": self._namespace, "generateName": f"{self._name[:24]}-"},
-            "spec": {"cluster": self._name, "claim": claim, "keep": KEEP_MAX},
+            "spec": {"cluster": self._name, "claim": claim},
         }

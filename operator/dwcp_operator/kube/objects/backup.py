@@ -76,6 +76,7 @@ def backup_pod(attempt: Attempt, client_secret: str, settings: PodSettings) -> O
     arguments = [
         *("backup", "create", "--data", _CLIENT, "--to", _location(spec), "--keep", str(spec.keep)),
         *("--keep-days", str(spec.keep_days), "--incremental", str(spec.incremental)),
+        *("--series", attempt.backup.metadata.name),
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
