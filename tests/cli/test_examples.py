@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from dwcp_cli.examples import EXAMPLES, walk
 from dwcp_cli.group import COMMANDS, dwcp
 
-FILES = ("anchor.json", "cluster.yaml", "demo.dwcpbackup", "proofs.json", "sites.yaml")
+FILES = ("anchor.json", "ca.crt", "cluster.yaml", "demo.dwcpbackup", "proofs.json", "sites.yaml")
 
 
 def parse(line: str) -> None:

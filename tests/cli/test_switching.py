@@ -28,7 +28,7 @@ def test_a_mode_is_forced_and_released_under_load(cluster: Local) -> None:  # no
     assert cluster.status()["mode"] == "Internet"
     asyncio.run(under_load(cluster))
     said = order(cluster, "anchor")
-    assert '"epoch":3' in said
+    assert '"epoch": 3' in said
 
 
 def order(cluster: Local, command: str, *arguments: str) -> str:  # noqa: F811

@@ -391,7 +391,7 @@ def test_a_forged_or_unfinished_genesis_is_refused() -> None:
 
 
 def test_a_strangers_key_is_refused() -> None:
-    with pytest.raises(errors.BadCluster, match="no client of cluster test"):
+    with pytest.raises(errors.BadCluster, match="not a client of cluster test"):
         Client.connect(Members().genesis, signer("stranger"))
 
 

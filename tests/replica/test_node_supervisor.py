@@ -81,7 +81,7 @@ async def test_every_part_of_a_running_member_is_in_the_table(tmp_path: Path) ->
     async with Tasks(tmp_path) as tasks:
         await tasks.bootstrap()
         running = {task.get_name() for task in asyncio.all_tasks()}
-    elsewhere = {"answers", "cuts", "genesis"}  # no task, only in tests, only before the start
+    elsewhere = {"answers", "proofs", "cuts", "genesis"}  # not tasks, or not always running
     assert running >= PARTS.keys() - elsewhere
 
 
