@@ -125,6 +125,8 @@ class Console:
             return await handler(request)
         except msgspec.DecodeError as error:
             return _problem(400, str(error))
+        except ConnectionResetError:
+            return _problem(503, "the connection was closed")  # usually, the browser has left
         except web.HTTPException as error:
             return _problem(error.status, error.reason)
         except Exception as error:
