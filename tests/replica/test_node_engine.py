@@ -17,7 +17,7 @@ import pytest
 
 from dwcp.wire.envelope import Reply
 from dwcp_replica.durable import DiskFailure
-from dwcp_replica.node import engine, pace
+from dwcp_replica.node import engine, log_compactor, pace
 from dwcp_replica.node.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
 from replica.harness import Place, Tasks
@@ -210,3 +210,15 @@ async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
         for n in range(5):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
         assert threads == {"dwcp-disk" if is_busy else threading.current_thread().name}
+
+
+@in_loop
+async def test_a_log_of_many_small_entries_is_compacted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_compactor, "ENTRIES_MAX", 20)
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        for n in range(30):
+            await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
+        await until(lambda: any(cluster.places[0].data.glob("archive/*.kept")), what="a compaction")

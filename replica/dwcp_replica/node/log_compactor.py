@@ -25,6 +25,8 @@ from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import LOG_BYTES_MIN
 from dwcp_replica.store import Store
 
+ENTRIES_MAX: Final = 4096
+"""A start reads every entry of the log, so many small entries also make a compaction due."""
 SPREAD_MAX: Final = 1.25
 """All logs grow at the same rate. Up to 25% of jitter keeps members from copying at once."""
 
@@ -48,6 +50,7 @@ class LogCompactor:
         self._log_bytes = log_bytes
         self._retention_bytes = retention_bytes
         self._kept_bytes = 0
+        self._tried_index = state.snapshot_index
         self._spread = random.uniform(1.0, SPREAD_MAX)  # noqa: S311 no secret
         self._wanted: tuple[int, int] | None = None
         self._asked = asyncio.Event()
@@ -80,7 +83,8 @@ class LogCompactor:
         """True if the log is large enough, no snapshot is running, and the state is complete."""
         if self._wal is None or self._wanted is not None or store.target is not None:
             return False
-        enough = max(self._log_bytes, self._state.snapshot_bytes) * self._spread
+        is_long = store.applied_index - self._tried_index >= ENTRIES_MAX * self._spread
+        enough = max(1 if is_long else self._log_bytes, self._state.snapshot_bytes) * self._spread
         return self._wal.total_bytes - self._kept_bytes >= enough
 
     async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
@@ -89,6 +93,7 @@ class LogCompactor:
         The committed state is at `saved` or later. A full disk postpones the compaction.
         """
         assert self._wal is not None, "only a log that is written starts over"
+        self._tried_index = saved
         loop = asyncio.get_running_loop()
         try:
             segment = await loop.run_in_executor(disk, self._wal.start_over, records)
