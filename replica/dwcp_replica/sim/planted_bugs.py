@@ -134,8 +134,9 @@ BOASTER_REFUSES: Final = Setting(
     operations=100,
     liars={1: "ghost-candidate"},
     faults=(Crash(0, 500, 1500),),
-    weather=Link(1, 10, 0.2),
+    weather=Link(1, 10, 0.3),
     protocol="raft",
+    clients=4,
 )
 """The liar acknowledges everything, and its log reaches the high water mark again and again."""
 
@@ -333,7 +334,7 @@ _LIST: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ),
     ("raft-leader-never-missed", raft_bugs.leader_never_missed, TRUSTED_LEADER_CRASHES, 5),
     ("raft-appends-never-repeated", raft_bugs.appends_never_repeated, RAFT_APPENDS_LOST, 5),
-    ("raft-refused-entries-repeated", raft_bugs.refused_entries_repeated, BOASTER_REFUSES, 30),
+    ("raft-refused-entries-repeated", raft_bugs.refused_entries_repeated, BOASTER_REFUSES, 60),
 )
 
 PLANTED: Final = {
