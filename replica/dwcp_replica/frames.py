@@ -19,6 +19,8 @@ from aiohttp import WSCloseCode, WSMsgType
 Take = Callable[[bytes], Awaitable[None] | None]
 """Gets a frame. If it returns something to wait for, the next frame comes after that."""
 
+IDLE_FRAMES_MAX: Final = 1000
+"""Frames without a receiver, such as pings, between two checks. A flood would block the loop."""
 PING_AFTER: Final = 2
 """Looks at a silent connection after which it is pinged."""
 _WHOLE: Final = 0x80
@@ -125,6 +127,7 @@ class FrameSocket(asyncio.Protocol):
         self._waits: asyncio.Future[None] | None = None
         self._ended: asyncio.Future[None] = loop.create_future()
         self._silent = 0
+        self._idle_frames = 0
         self._check_s = heartbeat_s / PING_AFTER
         self._timer = loop.call_later(self._check_s, self._check)
         transport.set_protocol(self)
@@ -192,6 +195,12 @@ class FrameSocket(asyncio.Protocol):
             self._end(error)
 
     def _on_frame(self, kind: int, payload: bytes) -> None:
+        if kind != WSMsgType.BINARY or self._take is _drop:
+            self._idle_frames += 1
+            too_long = kind == WSMsgType.PING and len(payload) > 125  # RFC 6455, 5.5
+            if too_long or self._idle_frames > IDLE_FRAMES_MAX:
+                self._transport.abort()
+                raise FrameError(WSCloseCode.POLICY_VIOLATION, "malformed-frame")
         if kind == WSMsgType.BINARY:
             assert self._take is not None, "frames wait until somebody takes them"
             if (pause := self._take(payload)) is not None:
@@ -246,6 +255,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _check(self) -> None:
         """Ping a peer that is silent for long; give the connection up if it stays silent."""
+        self._idle_frames = 0
         self._silent += 1
         if self._silent == PING_AFTER:
             self._write(WSMsgType.PING, b"")

@@ -18,6 +18,7 @@ import asyncio
 import operator
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -119,7 +120,9 @@ class DocumentsHandler:
     async def close(self) -> None:
         """Close every connection."""
         sockets = list(self._sockets)
-        await asyncio.gather(*(ws.close(code=WSCloseCode.GOING_AWAY) for ws in sockets))
+        with suppress(TimeoutError):  # aiohttp waits forever for a client that doesn't read
+            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                await asyncio.gather(*(ws.close(code=WSCloseCode.GOING_AWAY) for ws in sockets))
 
     # --- anti-entropy ----------------------------------------------------------------------------
 
@@ -135,6 +138,7 @@ class DocumentsHandler:
             heartbeat=HEARTBEAT_S,
             timeout=_CLOSE_TIMEOUT_S,
             compress=False,
+            autoping=False,  # answer pings only after the hello
             max_msg_size=FRAME_BYTES_MAX,
         )
         await ws.prepare(request)
@@ -183,6 +187,11 @@ class DocumentsHandler:
         opened: set[str] = set()
         while True:
             frame = await ws.receive()
+            if frame.type is WSMsgType.PING:
+                await ws.pong(frame.data)
+            if frame.type in (WSMsgType.PING, WSMsgType.PONG):
+                await asyncio.sleep(0)  # a flood must not block the loop
+                continue
             if frame.type is not WSMsgType.BINARY:
                 return
             try:

@@ -236,3 +236,18 @@ def test_clients_sign_a_hello_of_their_own() -> None:
     hello = ServerHello(bytes(range(32)), b"k" * 32)
     expected = b"DWCP\x01\x0cclient-hello" + b"g" * 32 + bytes(32) + bytes(range(32)) + b"k" * 32
     assert client_hello_signing_bytes(b"g" * 32, hello) == expected
+
+
+@in_loop
+async def test_a_stranger_who_floods_with_pings_is_disconnected(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        await cluster.bootstrap()
+        for path in ("connect", "docs/connect"):
+            url, pongs = f"{cluster.places[0].url}/dwcp/v1/{path}", 0
+            async with cluster.http.session.ws_connect(url, autoping=False) as ws:
+                await ws.receive_bytes(timeout=5)
+                for _ in range(3000):
+                    await ws.ping()
+                while (await ws.receive(timeout=20)).type is aiohttp.WSMsgType.PONG:
+                    pongs += 1
+            assert pongs < 3000, path
