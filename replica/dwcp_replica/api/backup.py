@@ -125,6 +125,7 @@ async def _send(
     try:
         for part in shown(head, outline, view):
             await response.write(framed(part))
+            await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
     except ViewLostError:
         response.force_close()
         return response  # without BackupEnd, the reader knows that the backup is incomplete
