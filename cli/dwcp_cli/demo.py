@@ -170,7 +170,7 @@ class Cluster:
         return list(json.loads(await asyncio.to_thread(self._dwcp, "evidence", *options)))
 
     def _dwcp(self, *arguments: str) -> str:
-        command = [sys.executable, "-c", "from dwcp_cli import main; main()", *arguments]
+        command = [sys.executable, "-P", "-c", "from dwcp_cli import main; main()", *arguments]
         done = subprocess.run(  # noqa: S603 - our own interpreter and module
             command, capture_output=True, text=True, check=False, timeout=180
         )

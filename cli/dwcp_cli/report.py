@@ -32,7 +32,7 @@ SECRET: Final = re.compile(
     r"(\"[^\"]*\"|'[^']*'|[^\s,}]+)"
 )
 """A field whose name says that its value is a secret."""
-DWCP: Final = (sys.executable, "-c", "from dwcp_cli import main; main()")
+DWCP: Final = (sys.executable, "-P", "-c", "from dwcp_cli import main; main()")
 ABOUT: Final = """\
 Made by `dwcp report` for a bug report. It holds no keys, tokens or passwords, and none of your
 data, but names of hosts, clients and members. Look through the files before you send them.

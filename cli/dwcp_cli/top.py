@@ -27,7 +27,7 @@ EVENTS_SHOWN: Final = 200
 COLUMNS: Final = ("member", "role", "ready", "healthy", "lag", "applied", "problem")
 WRONG: Final = (("Available", "False"), ("Degraded", "True"), ("ByzantineFault", "True"))
 """Conditions whose messages are shown."""
-DWCP: Final = (sys.executable, "-c", "from dwcp_cli import main; main()")
+DWCP: Final = (sys.executable, "-P", "-c", "from dwcp_cli import main; main()")
 
 
 @dataclass(frozen=True)

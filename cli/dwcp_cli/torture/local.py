@@ -108,7 +108,7 @@ class LocalCluster:
     async def load(self, seed: str) -> asyncio.subprocess.Process:
         """See schedule.Cluster."""
         return await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "dwcp_cli.torture.load", str(self._layout.root), seed),
+            *(sys.executable, "-P", "-m", "dwcp_cli.torture.load", str(self._layout.root), seed),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             start_new_session=True,  # Ctrl-C is ours to handle
@@ -245,7 +245,7 @@ class LocalCluster:
     async def _dwcp(self, *arguments: str) -> None:
         """Run a command as a user would. Raises TortureError."""
         command = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-c", "from dwcp_cli import main; main()", *arguments),
+            *(sys.executable, "-P", "-c", "from dwcp_cli import main; main()", *arguments),
             *("--data", str(self._layout.root), "--timeout", str(COMMAND_S_MAX)),
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,

@@ -75,7 +75,7 @@ class LocalActions:
         """Verifying a backup needs the replica's code and much memory, so a process does it."""
         self._backups.mkdir(exist_ok=True, mode=0o700)
         command = [
-            *(sys.executable, "-c", "from dwcp_cli import main; main()", "backup", "create"),
+            *(sys.executable, "-P", "-c", "from dwcp_cli import main; main()", "backup", "create"),
             *("--data", str(self._layout.root), "--to", str(self._backups)),
         ]
         done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603

@@ -200,7 +200,7 @@ def start_detached(
     rotate(layout.supervisor_log, size_max=LOG_BYTES_MAX)
     forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
     command = [
-        *(sys.executable, "-m", SUPERVISOR_MODULE),
+        *(sys.executable, "-P", "-m", SUPERVISOR_MODULE),
         *("--data", str(layout.root)),
         *("--lock-fd", str(lock.fileno())),
     ]

@@ -73,7 +73,8 @@ class LocalGateway:
             self._port = None
             return
         command = [
-            *(sys.executable, "-c", "from dwcp_cli import main; main()", "gateway", "--actions"),
+            *(sys.executable, "-P", "-c", "from dwcp_cli import main; main()"),
+            *("gateway", "--actions"),
             *("--data", str(self._layout.root), "--listen", f"{ports.LOOPBACK}:{port}"),
         ]
         log = self._layout.log(NAME)

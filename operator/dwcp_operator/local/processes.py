@@ -35,7 +35,7 @@ SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 def member_command(layout: Layout, cluster: ClusterFile, member: MemberPorts) -> list[str]:
     """The command that runs a member, without what only some starts need."""
     return [
-        *(sys.executable, "-m", REPLICA_MODULE),
+        *(sys.executable, "-P", "-m", REPLICA_MODULE),
         *("--data", str(layout.volume(member.name))),
         *("--name", member.name),
         *("--cluster", cluster.name),
