@@ -8,6 +8,7 @@ import random
 import ssl
 import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -120,7 +121,7 @@ async def download(
             if response.status != 200:
                 said = (await response.content.read(2000)).decode("utf-8", "replace")
                 raise NotTakenError(f"{member.name} answers {response.status}: {said}")
-            with path.open("wb") as file:
+            with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
                 async for piece in response.content.iter_chunked(PIECE_BYTES):
                     file.write(piece)
                 file.flush()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -61,7 +62,7 @@ class Directory:
                 old.unlink(missing_ok=True)
         draft = self._path / f"{name}.{secrets.token_hex(4)}.tmp"
         try:
-            with draft.open("xb") as file:
+            with open(draft, "xb", opener=partial(os.open, mode=0o600)) as file:
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
