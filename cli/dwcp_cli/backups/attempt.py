@@ -77,7 +77,7 @@ class Attempt:
         if not chains or not (incremental or max(chains[-1].files)):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
-            with suppress(BackupError, NotTakenError):  # tried again and reported below
+            with suppress(BackupError, NotTakenError, OSError):  # tried again and reported below
                 return self._extend(chains[-1])
         row = self._full(timeout_s)
         try:
