@@ -19,6 +19,7 @@ import click
 
 from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
+from dwcp.wire.backup import BackupDamagedError, BackupHead, parts_of
 from dwcp.wire.records import Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
@@ -150,8 +151,24 @@ class Attempt:
 
     def _prune(self, keep: int, days: int) -> None:
         try:
-            for name in self._catalog.expired(self._name, keep, days, time.time()):
+            expired = self._catalog.expired(self._name, keep, days, time.time())
+            for chain in self._catalog.chains(self._name):
+                if chain.name(0) in expired and not self._is_ours(chain):
+                    expired = [name for name in expired if not name.startswith(chain.stem)]
+                    self._warnings.append(
+                        f"{chain.name(0)} is unreadable or belongs to another cluster, so it is "
+                        "kept: move or delete it yourself"
+                    )
+            for name in expired:
                 self._catalog.storage.delete(name)
                 click.echo(f"removed {self._catalog.storage.url(name)}", err=True)
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")
+
+    def _is_ours(self, chain: Chain) -> bool:
+        """An empty cluster with a lost cluster's name must not delete that cluster's backups."""
+        try:
+            head = next(parts_of(self._catalog.read(chain.name(0))), None)
+        except (BackupError, BackupDamagedError, OSError):
+            return False
+        return isinstance(head, BackupHead) and head.genesis.record == self._genesis

@@ -112,10 +112,23 @@ def test_a_time_that_no_backup_covers_is_refused(
 def test_a_chain_that_cannot_continue_is_followed_by_a_full_backup(history: History) -> None:
     assert "raise spec.logRetention" in history.after_gap["warning"]
     assert "it is damaged" in history.repaired["warning"]
-    assert [row["file"] for row in rows("list", history.root / "broken")] == [
-        history.repaired["file"]
-    ]
-    run("verify", history.root / "broken", *history.options)
+    assert "so it is kept" in history.repaired["warning"]
+    assert len(list(history.root.glob("broken/*Z.dwcpbackup"))) == 2
+    run("verify", history.repaired["file"], *history.options)
+
+
+@in_loop
+async def test_a_new_cluster_keeps_the_backups_of_a_lost_one_with_its_name(
+    history: History, catalog: Catalog, tmp_path: Path
+) -> None:
+    before = catalog.chains()
+    async with History(tmp_path / "new") as new:
+        new.key.write_bytes(history.key.read_bytes())
+        await new.begin()
+        await new.write(1)
+        taken = await new.create(tmp_path, "--keep", 1)
+    assert "another cluster" in taken["warning"]
+    assert catalog.chains()[:-1] == before
 
 
 def test_a_failed_attempt_deletes_nothing(
