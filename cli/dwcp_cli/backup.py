@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -258,8 +259,14 @@ def export(
 @_at
 @_key_file
 @click.option("--listen", default="127.0.0.1:7430", show_default=True, metavar="HOST:PORT")
+@click.option("--origin-port", type=int, help="A second port that serves only the backup's hashes.")
 def serve(
-    source: str, genesis: bytes, at: datetime | None, key_file: Path | None, listen: str
+    source: str,
+    genesis: bytes,
+    at: datetime | None,
+    key_file: Path | None,
+    listen: str,
+    origin_port: int | None,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it."""
     from dwcp_cli.backups.replay import assemble
@@ -276,14 +283,17 @@ def serve(
                 body=msgspec.msgpack.encode(origin), content_type="application/msgpack"
             )
 
-        async def whole(_request: web.Request) -> web.FileResponse:
+        async def whole(request: web.Request) -> web.FileResponse:
+            if request.get_extra_info("sockname")[1] == origin_port:
+                raise web.HTTPNotFound
             return web.FileResponse(file)
 
         app = web.Application()
         app.router.add_get("/origin", shown)
         app.router.add_get("/backup", whole)
         click.echo(f"serving entry {origin.index} of {source} on {listen}")
-        web.run_app(app, host=host, port=int(port), print=None, access_log=None)
+        second = None if origin_port is None else socket.create_server((host, origin_port))
+        web.run_app(app, host=host, port=int(port), sock=second, print=None, access_log=None)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import has_ended, is_going, last_words, member_state
 from dwcp_operator.kube.objects import backup, budget, genesis, network, secrets, storage
-from dwcp_operator.kube.objects.names import PEER_PORT, SERVE_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import ORIGIN_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings, mounts_token, pod
 from dwcp_operator.kube.optional_objects import Extras, has_extras
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
@@ -452,7 +452,7 @@ class KubePlatform:
         address = found.get("status", {}).get("podIP")
         try:
             async with self._http.get(
-                f"http://{address}:{SERVE_PORT}/origin", timeout=TIMEOUT
+                f"http://{address}:{ORIGIN_PORT}/origin", timeout=TIMEOUT
             ) as response:
                 origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
@@ -468,6 +468,7 @@ class KubePlatform:
     async def serve_backup(self) -> None:
         """Create the Pod and the Service that serve the backup."""
         subject = self._subject
+        await self._writer.ensure(self._found, backup.restore_policy(subject))
         if self._found.find(SERVICE, subject.restore_name) is None:
             await self._writer.create(backup.restore_service(subject))
         if self._found.find(POD, subject.restore_name) is None:

@@ -127,10 +127,14 @@ async def test_the_pods_back_up_and_restore_a_cluster(
     else:
         source["file"] = Path(said["file"]).name
         expected = [b"k%03d" % number for number in range(20)]
-    pod = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS)
+    pod, open_port = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS), free_port()
+    pod["spec"]["containers"][0]["args"].append(f"--origin-port={open_port}")
     with running(*as_process(pod, secrets, root, port)) as process:
         url = f"http://127.0.0.1:{port}"
-        origin = await asyncio.to_thread(served_origin, url, process)
+        origin = await asyncio.to_thread(served_origin, f"http://127.0.0.1:{open_port}", process)
+        with pytest.raises(OSError, match="404") as refused:
+            await asyncio.to_thread(urlopen, f"http://127.0.0.1:{open_port}/backup")
+        refused.value.close()
         async with from_backup(tmp_path / "new", f"{url}/backup", origin) as new:
             assert await keys(new, await new.bootstrap()) == expected
 

@@ -6,7 +6,7 @@ import base64
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dwcp_operator.kube.objects.names import MANAGER, SERVE_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import MANAGER, ORIGIN_PORT, SERVE_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import USER, PodSettings
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
@@ -103,6 +103,7 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     arguments = [
         *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),
         *("--genesis", source.genesis_hash, "--listen", f"0.0.0.0:{SERVE_PORT}"),
+        f"--origin-port={ORIGIN_PORT}",
     ]
     if source.time is not None:
         arguments += ["--at", source.time]
@@ -114,7 +115,7 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["readinessProbe"] = {
-        "httpGet": {"path": "/origin", "port": "serve"},
+        "httpGet": {"path": "/origin", "port": ORIGIN_PORT},
         "periodSeconds": 1,
         "failureThreshold": 2,
     }
@@ -130,6 +131,24 @@ def restore_service(subject: Subject) -> Object:
         "spec": {
             "selector": {RESTORE_LABEL: subject.name},
             "ports": [{"name": "serve", "port": SERVE_PORT, "targetPort": "serve"}],
+        },
+    }
+
+
+def restore_policy(subject: Subject) -> Object:
+    """Only members may download the decrypted backup. The operator needs only its hashes."""
+    members = [{"podSelector": {"matchLabels": subject.selector}}]
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": subject.metadata(subject.restore_name),
+        "spec": {
+            "podSelector": {"matchLabels": {RESTORE_LABEL: subject.name}},
+            "policyTypes": ["Ingress"],
+            "ingress": [
+                {"ports": [{"protocol": "TCP", "port": ORIGIN_PORT}]},
+                {"from": members, "ports": [{"protocol": "TCP", "port": SERVE_PORT}]},
+            ],
         },
     }
 

@@ -16,6 +16,7 @@ CLUSTER_ID_LABEL: Final = "dwcp.dev/cluster-id"
 MEMBER_LABEL: Final = "dwcp.dev/member"
 CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
+ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
 
 
