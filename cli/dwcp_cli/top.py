@@ -50,6 +50,8 @@ def top(data_dir: Path) -> None:
         raise click.UsageError(
             f"{data_dir} holds no cluster: start one with `dwcp up`, or name its directory"
         )
+    if not sys.stdout.isatty():
+        raise click.UsageError("this needs a terminal: use `dwcp status --watch` instead")
     Top(data_dir).run()
 
 

@@ -107,7 +107,7 @@ async def snapshot(
 
 async def no_leader(_backend: Backend, _m: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
     """Maintenance.MoveLeader."""
-    raise Unsupported("replicas choose their leader: `dwcp restart` makes it hand over")
+    raise Unsupported("replicas choose their leader: use the web console to make it hand over")
 
 
 async def no_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.DowngradeResponse:

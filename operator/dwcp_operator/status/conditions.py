@@ -331,7 +331,7 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
             Reason.NO_SPARE,
             "losing one more member would stop writes: do not restart any",
         )
-    return "False", Reason.SPARE, f"{spare} more members can be lost before writes stop"
+    return "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
 
 
 def _byzantine_fault(seen: Situation) -> Verdict:

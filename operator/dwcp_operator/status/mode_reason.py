@@ -22,7 +22,7 @@ def mode_reason(
         return f"{runs}: the members have not measured their network yet"
     mode, where = _range(rule, round_trip_us)
     measured = f"{round_trip_us / 1000:.1f} ms to a quorum," if exact else "round trip to a quorum"
-    follows = "" if mode == runs else f", so {mode} follows if that lasts"
+    follows = "" if mode == runs else f"; switches to {mode} if this lasts"
     return f"{runs}: {measured} {where}{follows}"
 
 
