@@ -36,6 +36,7 @@ LABEL org.opencontainers.image.title="dwcp" \
       org.opencontainers.image.description="Replica, operator and command line of DWCP"
 COPY --from=build /opt/dwcp /opt/dwcp
 ENV PATH=/opt/dwcp/bin:$PATH \
+    HOME=/ \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
     PYTHONUTF8=1
