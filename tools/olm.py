@@ -19,8 +19,8 @@ LABELS: Final = {
     "operators.operatorframework.io.bundle.manifests.v1": "manifests/",
     "operators.operatorframework.io.bundle.metadata.v1": "metadata/",
     "operators.operatorframework.io.bundle.package.v1": NAME,
-    "operators.operatorframework.io.bundle.channels.v1": "alpha",
-    "operators.operatorframework.io.bundle.channel.default.v1": "alpha",
+    "operators.operatorframework.io.bundle.channels.v1": "candidate",
+    "operators.operatorframework.io.bundle.channel.default.v1": "candidate",
 }
 INSTALL_MODES: Final = ("OwnNamespace", "SingleNamespace", "MultiNamespace", "AllNamespaces")
 DESCRIPTION: Final = (
