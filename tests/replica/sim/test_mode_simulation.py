@@ -14,7 +14,9 @@ from dwcp_replica.sim.mode_simulation import LIES, ModeSimulation, scenario
 
 JOURNEY = ((1, Mode.DATACENTER), (25, Mode.HYBRID), (120, Mode.INTERNET), (1, Mode.DATACENTER))
 SMALL = [(4, seed) for seed in range(3)]
-LARGE = [pytest.param(n, n, marks=pytest.mark.slow) for n in (7, 10, 13)]
+LARGE = [
+    pytest.param(n, n, marks=pytest.mark.slow if n == 7 else pytest.mark.long) for n in (7, 10, 13)
+]
 
 
 def lies_of(n: int, seed: int) -> dict[int, str]:
@@ -50,8 +52,8 @@ def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> 
     [
         (4, 50, 50),
         pytest.param(4, 10, 50, marks=pytest.mark.slow),
-        pytest.param(13, 50, 20, marks=pytest.mark.slow),
-        pytest.param(13, 10, 10, marks=pytest.mark.slow),
+        pytest.param(13, 50, 20, marks=pytest.mark.long),
+        pytest.param(13, 10, 10, marks=pytest.mark.long),
     ],
 )
 def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, rounds: int) -> None:

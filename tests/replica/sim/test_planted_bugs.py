@@ -28,7 +28,7 @@ QUICK = (
     "stale-checkpoint-accepted",
     "repetitions-executed",
 )
-SLOW_S_MAX = 1.0
+SLOW_S_MAX = 0.5
 
 
 def caught(name: str) -> Caught:
