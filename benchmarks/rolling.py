@@ -79,7 +79,7 @@ def locally(mode: str, updates: int) -> Rolled:
     with tempfile.TemporaryDirectory() as directory:
         data, file = Path(directory) / "d", Path(directory) / "cluster.yaml"
         file.write_text(json.dumps(manifest))
-        dwcp(data, "up", "-f", str(file), "--detach")
+        dwcp(data, "up", "-f", str(file), "--detach", "--gateway", "off")
         try:
             began = time.monotonic()
             written = asyncio.run(_restart(data, updates))
