@@ -7,9 +7,12 @@ the earlier state, and so does a restart after a crash.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import lmdb
+
+STEPS_MAX: Final = 32
+"""A large write takes larger steps. Else changes would pile up faster than they are written."""
 
 
 class LmdbWriter:
@@ -31,9 +34,11 @@ class LmdbWriter:
             kept = [(key, value) for key, value in found.items() if value is not None]
             kept.sort(reverse=True)  # the records are taken from the end of the list
             self._left.append((db, kept))
+        self._step_min = sum(map(len, changes.values())) // STEPS_MAX + 1
 
     def some(self, most: int) -> bool:
-        """Write at most this many records. Returns True if everything is written and committed."""
+        """Write this many records, or more if the write is large. True once it is committed."""
+        most = max(most, self._step_min)
         while self._left and most > 0:
             db, kept = self._left[-1]
             part = kept[: -most - 1 : -1]
