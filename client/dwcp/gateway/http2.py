@@ -49,6 +49,8 @@ DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """`Stream.room` waits while a stream has more unsent bytes than this."""
+PING_GAP_S: Final = 0.1
+"""The pause between our answers to a client that pings again as soon as it has an answer."""
 _CACHED_BLOCKS_MAX: Final = 64
 
 _FRAME: Final = struct.Struct(">HBBBL")
@@ -199,6 +201,9 @@ class Connection(asyncio.Protocol):
         self.stream_window = DEFAULT_WINDOW
         self._received = 0
         self._out: list[bytes] = []
+        self._pong_due_s = 0.0
+        self._pong = b""
+        self._pong_timer: asyncio.TimerHandle | None = None
         self.full = False
         """The client reads more slowly than we write."""
         self.transport: asyncio.Transport
@@ -328,12 +333,32 @@ class Connection(asyncio.Protocol):
             if len(payload) != 8:
                 raise Http2Error(FRAME_SIZE_ERROR, "a ping has 8 bytes")
             if not flags & ACK:
-                self._send(frame(PING, ACK, 0, payload))
+                self._on_ping(payload)
         elif kind == SETTINGS and not flags & ACK:
             self._on_settings(payload)
         elif kind == GOAWAY:
             self._closing = True
         # other frame types are irrelevant to a server, and unknown ones must be ignored
+
+    def _on_ping(self, payload: bytes) -> None:
+        """Answer at once, unless the previous answer was a moment ago.
+
+        To estimate bandwidth, Go's gRPC pings after each reply unless a ping is still unanswered.
+        Answering all of them at once doubles the packets of a client that makes one call at a time.
+        """
+        wait_s = 0.0 if self._pong else self._pong_due_s - self._loop.time()
+        self._pong += frame(PING, ACK, 0, payload)
+        if wait_s <= 0:
+            self._send_pong()
+        else:
+            self._pong_timer = self._loop.call_later(wait_s, self._send_pong)
+
+    def _send_pong(self) -> None:
+        if self._pong_timer is not None:
+            self._pong_timer.cancel()
+        self._send(self._pong)
+        self._pong, self._pong_timer = b"", None
+        self._pong_due_s = self._loop.time() + PING_GAP_S
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         self._received += len(payload)

@@ -244,3 +244,13 @@ async def test_mutated_frames_never_stop_the_gateway() -> None:
             )
             assert await client.status() == "0"
     assert not problems
+
+
+@in_loop
+async def test_pings_in_quick_succession_are_all_answered_in_order() -> None:
+    async with running() as found, raw(found) as client:
+        pings = [bytes([number]) * 8 for number in range(4)]
+        client.send(*(frame(http2.PING, 0, 0, ping) for ping in pings))
+        while pings:
+            kind, _, _, payload = await client.frame()
+            assert kind != http2.PING or payload == pings.pop(0)
