@@ -80,7 +80,11 @@ async def greet(service: ClientService, ws: web.WebSocketResponse) -> bytes:
     hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity)
     try:
         await ws.send_bytes(msgspec.msgpack.encode(hello))
-        message = await ws.receive(timeout=HELLO_TIMEOUT_S)
+        async with asyncio.timeout(HELLO_TIMEOUT_S):
+            message = await ws.receive()
+            if message.type is WSMsgType.PING:  # clients send one as soon as they connect
+                await ws.pong(message.data)
+                message = await ws.receive()
     except TimeoutError:
         raise HelloError("hello-timeout") from None
     except ConnectionError:

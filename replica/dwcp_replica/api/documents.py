@@ -138,7 +138,7 @@ class DocumentsHandler:
             heartbeat=HEARTBEAT_S,
             timeout=_CLOSE_TIMEOUT_S,
             compress=False,
-            autoping=False,  # answer pings only after the hello
+            autoping=False,  # a stranger must not get an answer to every ping
             max_msg_size=FRAME_BYTES_MAX,
         )
         await ws.prepare(request)
