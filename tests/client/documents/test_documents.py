@@ -343,9 +343,9 @@ def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: P
             await here.tasks.http.eventually(compared, what="a sync was counted")
             count = await metric(place, "dwcp_sync_count_total")
             assert abs(await metric(place, "dwcp_last_sync_time") - before) < 30
-            seconds = await metric(place, "dwcp_sync_latency_seconds_sum")
+            average_s = await metric(place, "dwcp_avg_sync_latency")  # first: the sum only grows
             assert await metric(place, "dwcp_sync_latency_seconds_count") >= count
-            assert seconds >= await metric(place, "dwcp_avg_sync_latency") >= 0
+            assert await metric(place, "dwcp_sync_latency_seconds_sum") >= average_s >= 0
             for mode, holds in (("Hybrid", 1), ("Datacenter", 0), ("Internet", 0)):
                 assert await metric(place, f'dwcp_sync_mode{{mode="{mode}"}}') == holds
 
