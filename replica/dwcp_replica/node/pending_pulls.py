@@ -19,7 +19,7 @@ from dwcp.wire.envelope import Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.store import Store
-from dwcp_replica.store.watch_events import PulledEvents, covers, look
+from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, look
 
 PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
@@ -176,10 +176,7 @@ class PendingPulls:
             events_max=PAGE_EVENTS_MAX,
             quiet=waiting.quiet,
         )
-        is_whole = seen.upto[1] == LAST
-        inside = pull.after[1] < LAST  # the client delivers nothing before the revision's end
-        is_young = not (pull.prompt or inside) and time.monotonic() - waiting.since_s < PROGRESS_S
-        if not seen.events and is_whole and is_young and not seen.compact_revision:
+        if not is_news(pull, seen) and time.monotonic() - waiting.since_s < PROGRESS_S:
             waiting.quiet = seen.upto
             return
         self._drop((waiting.answer, waiting.pull.watch))

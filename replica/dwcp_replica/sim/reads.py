@@ -12,7 +12,7 @@ from dwcp.wire.query import Query, QueryReply, Read, decode_query_body, query_re
 from dwcp.wire.watch import LAST, Page, Pull, encode_events, page_signing_bytes
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.sim.host import Host
-from dwcp_replica.store.watch_events import look
+from dwcp_replica.store.watch_events import is_news, look
 
 PAGE_BYTES_MAX: Final = 1024
 PAGE_EVENTS_MAX: Final = 8
@@ -73,8 +73,7 @@ class MemberReads:
         for client, (pull, answer) in list(self._waiting.items()):
             keys = host.store.key_store.keys
             seen = look(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
-            inside = pull.after[1] < LAST  # the client needs the rest of this revision
-            if not (seen.events or seen.compact_revision or pull.prompt or inside):
+            if not is_news(pull, seen):
                 continue
             if seen.upto[1] < LAST and not seen.compact_revision:
                 sometimes("a watch was answered in several pages")

@@ -25,6 +25,15 @@ class PulledEvents(Struct, frozen=True):
     compact_revision: int = 0
 
 
+def is_news(pull: Pull, seen: PulledEvents) -> bool:
+    """True if the client needs this answer now. Otherwise its pull waits."""
+    if seen.events or seen.compact_revision or pull.prompt:
+        return True
+    # A client delivers nothing before a revision's end. But it pulls again at once, so a replica
+    # that has not executed the revision yet must not answer.
+    return seen.upto > pull.after and min(pull.after[1], seen.upto[1]) < LAST
+
+
 def covers(pull: Pull, key: bytes) -> bool:
     """True if the pull includes this key."""
     if not pull.range_end:

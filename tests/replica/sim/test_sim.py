@@ -96,6 +96,11 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     assert simulate(seed).operations == 20
 
 
+def test_a_watch_waits_for_a_member_that_is_behind() -> None:
+    """The member used to send empty pages at once, and the watch pulled without end."""
+    assert simulate(3051111824).operations == 20
+
+
 @pytest.mark.slow
 def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     """A failure names its seed, and that is the bug report."""
