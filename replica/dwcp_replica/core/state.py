@@ -145,6 +145,8 @@ class Core:
         self.checkpoint_votes = VoteSet("checkpoint")
         self.ahead: Kept[int, Entry] = Kept(self.budget)
         self.early = Early(self.budget)
+        self.early_view = 0
+        """The lowest view among the early messages, if there are any."""
         self.seen: dict[int, Header] = {}
         self.bodies: Kept[bytes, bytes] = Kept(self.budget)
         self.bodies_wanted: set[bytes] = set()

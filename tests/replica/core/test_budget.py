@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import cProfile
+
 import msgspec
 import pytest
 
 from dwcp.wire.envelope import batch_digest
 from dwcp.wire.peer import Bodies, Entry, Header, Prepare, PrePrepare
 from dwcp.wire.records import Protocol
-from dwcp_replica.core.budget import SHARE_BYTES_MAX, SMALL_BYTES, Budget, Kept
+from dwcp_replica.core.budget import SHARE_BYTES_MAX, SMALL_BYTES, Budget, Kept, size_of
 from dwcp_replica.sim.memory import kept_bytes
 from replica.core.conversation import Conversation
 
@@ -46,6 +48,15 @@ def test_a_flood_of_the_next_view_is_bounded_in_bytes() -> None:
     for index in range(60):
         talk.receive(1, LIAR, proposal(0, 2, index, bytes(8 * MIB)))
     assert kept_bytes(talk.replicas[1]) < SHARE_BYTES_MAX + MIB
+
+
+def test_messages_of_a_later_view_cost_nothing_while_they_wait() -> None:
+    talk = Conversation()
+    with cProfile.Profile() as profile:
+        for index in range(100):
+            talk.receive(1, LIAR, vote(0, 2, index, LIAR))
+    calls = {entry.code: entry.callcount for entry in profile.getstats()}
+    assert calls[size_of.__code__] == 100, "each is measured once"
 
 
 def test_bodies_that_were_asked_for_are_bounded_in_bytes() -> None:

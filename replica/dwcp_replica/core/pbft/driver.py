@@ -100,7 +100,7 @@ def _could_lead(core: Core, member: int) -> bool:
 
 def follow_up(core: Core) -> None:
     """After each event: process early messages, replace a primary that lied, and propose."""
-    if core.active and core.early:
+    if core.active and core.early and core.early_view <= core.view:
         replay_early(core)
     if core.mute is None and core.active and core.primary in core.evidence:
         reason = timers.overdue(core)

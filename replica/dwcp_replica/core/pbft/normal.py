@@ -150,5 +150,6 @@ def keep_early(core: Core, sender: int, message: PeerMessage, term: int) -> None
     """
     if term < core.view:
         return
+    core.early_view = min(core.early_view, term) if core.early else term
     if not core.early.keep(sender, message):
         core.refuse(sender, message, "early-overflow")
