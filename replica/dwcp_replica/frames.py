@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from aiohttp import WSCloseCode, WSMsgType
+from aiohttp._websocket.helpers import websocket_mask  # compiled; Python would stall the loop
 
 Take = Callable[[bytes], Awaitable[None] | None]
 """Gets a frame. If it returns something to wait for, the next frame comes after that."""
@@ -60,11 +61,11 @@ def _header(kind: WSMsgType, size: int, *, masked: bool) -> bytes:
     return bytes((first, bit | 127)) + size.to_bytes(8, "big") + mask
 
 
-def _unmasked(payload: bytes, mask: bytes) -> bytes:
-    if mask == _NO_MASK or not payload:
-        return payload
-    key = (mask * (len(payload) // _MASK_BYTES + 1))[: len(payload)]
-    return (int.from_bytes(payload) ^ int.from_bytes(key)).to_bytes(len(payload))
+def _unmasked(payload: bytes | bytearray, mask: bytes) -> bytes:
+    if mask != _NO_MASK:
+        payload = payload if isinstance(payload, bytearray) else bytearray(payload)
+        websocket_mask(mask, payload)
+    return bytes(payload)
 
 
 class FrameReader:
@@ -107,7 +108,7 @@ class FrameReader:
         if len(data) < end:
             return None
         self._at = end
-        payload = bytes(data[start + _MASK_BYTES : end])
+        payload = data[start + _MASK_BYTES : end]
         return first & 0x0F, _unmasked(payload, bytes(data[start : start + _MASK_BYTES]))
 
 
