@@ -344,6 +344,10 @@ class ReplicaMetrics:
         """An incoming peer connection or frame was refused."""
         self.peer_refused.labels(reason).inc()
 
+    def read_paused(self) -> None:
+        """A peer's next frame has to wait."""
+        self.peer_pauses.inc()
+
     def dial_failed(self, reason: str) -> None:
         """A connection to a peer could not be made or was lost."""
         self.peer_failures.labels(reason).inc()

@@ -12,6 +12,10 @@ class PeerCounters(Protocol):
         """An incoming connection or frame was refused and changed nothing."""
         ...
 
+    def read_paused(self) -> None:
+        """A peer sent too much, so its next frame has to wait."""
+        ...
+
     def dial_failed(self, reason: str) -> None:
         """A connection to a peer could not be made or was lost."""
         ...

@@ -14,7 +14,8 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp.wire.gossip import PeerFrame, decode_frame
+from dwcp.wire.gossip import GossipMessage, PeerFrame, decode_frame
+from dwcp.wire.links import LinkMessage
 from dwcp.wire.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
 from dwcp_replica.frames import FrameError, FrameSocket
@@ -27,12 +28,14 @@ from dwcp_replica.net.hello import (
     check,
 )
 from dwcp_replica.net.roster import Roster
+from dwcp_replica.net.throttle import Throttle
 
 STRANGERS_MAX: Final = 32
 """The maximum number of connections that have not authenticated yet."""
 HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
 _CLOSE_TIMEOUT_S: Final = 0.5
+_ASIDE: Final = GossipMessage | LinkMessage
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
 """Gets a peer's number, its message, and the message's size in bytes."""
@@ -67,6 +70,7 @@ class PeerServer:
         self._sockets: dict[int, FrameSocket] = {}
         self._contact_s: dict[int, float] = {}
         self._reported_s: dict[str, float] = {}
+        self._throttle = Throttle()
         self._runner: web.AppRunner | None = None
 
     async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
@@ -197,5 +201,16 @@ class PeerServer:
             message = decode_frame(frame)
         except (msgspec.DecodeError, RecursionError):
             self._counters.frame_refused("malformed")
+            return self._pause(member, len(frame))
+        waiting = self._deliver(member, message, len(frame))
+        if waiting is None and (isinstance(message, _ASIDE) or self._roster.is_over(member)):
+            return self._pause(member, len(frame))
+        return waiting
+
+    def _pause(self, member: int, size_bytes: int) -> Awaitable[None] | None:
+        """Limit the frames that never reach the engine. Its intake limits the others."""
+        pause_s = self._throttle.pause_s(member, size_bytes, time.monotonic())
+        if not pause_s:
             return None
-        return self._deliver(member, message, len(frame))
+        self._counters.read_paused()
+        return asyncio.sleep(pause_s)

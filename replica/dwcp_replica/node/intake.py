@@ -14,9 +14,9 @@ from dwcp.wire.peer import Forward, PeerMessage
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received
+from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
 from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
-from dwcp_replica.node.throttle import Throttle
 from dwcp_replica.store import Store
 
 
@@ -66,7 +66,7 @@ class Intake:
         self, pause_s: float, sender: int, message: PeerMessage, size_bytes: int
     ) -> None:
         if pause_s:
-            self._metrics.peer_pauses.inc()
+            self._metrics.read_paused()
             await asyncio.sleep(pause_s)
         forges = self._throttle.is_forger(sender, time.monotonic())
         while not self._inbox.admits(sender, 1 if forges else HELD_MAX):

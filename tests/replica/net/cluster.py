@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -30,9 +31,13 @@ class Seen:
     refused: Counter[str] = field(default_factory=Counter)
     failed: Counter[str] = field(default_factory=Counter)
     dropped: int = 0
+    pauses: int = 0
 
     def frame_refused(self, reason: str) -> None:
         self.refused[reason] += 1
+
+    def read_paused(self) -> None:
+        self.pauses += 1
 
     def dial_failed(self, reason: str) -> None:
         self.failed[reason] += 1
@@ -114,7 +119,13 @@ class Listener:
             roster, Ed25519Verifier(), self._deliver, self.seen, self.met.append, self.left.append
         )
 
-    async def _deliver(self, sender: int, message: Frame, _size_bytes: int) -> None:
+    def _deliver(self, sender: int, message: Frame, _size_bytes: int) -> Awaitable[None] | None:
+        if not self.gate.is_set():
+            return self._deliver_later(sender, message)
+        self.received.append((sender, message))
+        return None
+
+    async def _deliver_later(self, sender: int, message: Frame) -> None:
         await self.gate.wait()
         self.received.append((sender, message))
 

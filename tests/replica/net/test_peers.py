@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.links import Ping
 from dwcp.wire.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
 from dwcp_replica.net.hello import (
@@ -257,6 +258,21 @@ def test_of_versions_the_newest_that_both_speak_is_taken() -> None:
             other.common(frame)
     today = {"nonce": bytes(32)}
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(Challenge(bytes(32)))) == today
+
+
+@pytest.mark.parametrize("frame", [b"\xc1", msgspec.msgpack.encode(Ping(bytes(16)))], ids=len)
+def test_a_flood_that_never_reaches_the_engine_is_read_slowly(pair: Pair, frame: bytes) -> None:
+    async def run() -> None:
+        async with pair.listener() as listener, Dialing(pair.client) as dialer:
+
+            def flood() -> int:
+                for _ in range(2000):
+                    dialer.dialer.send_frame(0, frame)
+                return listener.seen.pauses
+
+            await until(flood, what="a pause")
+
+    asyncio.run(run())
 
 
 def test_frames_that_do_not_decode_are_dropped_and_larger_ones_close(pair: Pair) -> None:

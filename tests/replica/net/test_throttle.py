@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_replica.node.throttle import (
+from dwcp_replica.net.throttle import (
     BURST_S,
     BYTE_S,
     FORGER_S,
