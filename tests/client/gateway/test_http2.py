@@ -6,6 +6,7 @@ import asyncio
 import os
 import random
 import struct
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -254,3 +255,17 @@ async def test_pings_in_quick_succession_are_all_answered_in_order() -> None:
         while pings:
             kind, _, _, payload = await client.frame()
             assert kind != http2.PING or payload == pings.pop(0)
+
+
+@in_loop
+async def test_a_ping_right_after_an_answer_is_answered_after_a_pause() -> None:
+    """The time has only a lower bound, which a slow machine cannot break."""
+    async with running() as found, raw(found) as client:
+        began_s = time.monotonic()
+        for pauses in range(3):
+            ping = bytes([pauses]) * 8
+            client.send(frame(http2.PING, 0, 0, ping))
+            while (answer := await client.frame())[0] != http2.PING:
+                pass
+            assert answer == (http2.PING, http2.ACK, 0, ping)
+            assert time.monotonic() - began_s >= pauses * http2.PING_GAP_S
