@@ -88,6 +88,8 @@ def test_keys_are_browsed_edited_and_watched(
     page.get_by_label("Key", exact=True).fill("config/web/colour")
     page.get_by_label("Value").fill("blau")
     page.get_by_role("button", name="Create").click()
+    history = page.get_by_role("region", name="History").get_by_role("listitem")
+    expect(history).to_have_count(1)  # until the key is written, "Value" is the form's field
     value = page.get_by_label("Value")
     expect(value).to_have_value("blau")
     found = store.get("config/web/colour")
@@ -104,7 +106,6 @@ def test_keys_are_browsed_edited_and_watched(
     expect(value).to_have_value("green")
     value.fill("blue")
     page.get_by_role("button", name="Save").click()
-    history = page.get_by_role("region", name="History").get_by_role("listitem")
     expect(history).to_have_text([re.compile("blue"), re.compile("green"), re.compile("blau")])
     axe(page)
     picture(page, "console-data")
