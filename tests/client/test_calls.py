@@ -11,6 +11,7 @@ import pytest
 from client.loopback import Loopback
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.operation_queue import Limits
 from dwcp.sync import SyncClient
 from dwcp.wire.operations import (
     Access,
@@ -30,7 +31,8 @@ def cluster(scenario: Callable[[Loopback, Client], Awaitable[None]]) -> None:
     async def run() -> None:
         async with Loopback(time.time_ns() // 1_000_000) as loopback:
             members = loopback.members
-            async with Client.connect(members.genesis, members.client) as client:
+            limits = Limits(read_ms=20_000)  # a late read would go through the log
+            async with Client.connect(members.genesis, members.client, limits=limits) as client:
                 await scenario(loopback, client)
 
     asyncio.run(run())

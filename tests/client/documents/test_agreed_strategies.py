@@ -66,7 +66,7 @@ def test_members_and_clients_show_what_the_log_says_and_people_settle_the_rest(
                     )
                 )
             )
-            assert await other.follow_strategies()
+            assert await other.follow_strategies(timeout_ms=15_000)
             expected = other.view()
             assert isinstance(expected, dict)
             assert expected["size"] == 2

@@ -18,6 +18,9 @@ from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
 from dwcp.operation_queue import Limits
 
+TIMEOUT_MS = 20_000
+"""Longer than any stall of a busy machine. Tests of timeouts set a shorter one."""
+
 
 @dataclass
 class Running:
@@ -36,15 +39,15 @@ async def running(*, fast_reads: bool = False, accounts: bool = False) -> AsyncI
     loopback = Loopback(time.time_ns() // 1_000_000, fast_reads=fast_reads)
     async with loopback:
         key = loopback.members.client
-        limits = Limits(retry_ms=200)
+        limits = Limits(retry_ms=200, read_ms=TIMEOUT_MS)
         async with Client.connect(loopback.members.genesis, key, limits=limits) as client:
-            backend, metrics = Backend(client, timeout_ms=2000), GatewayMetrics()
+            backend, metrics = Backend(client, timeout_ms=TIMEOUT_MS), GatewayMetrics()
             runner = Gateway(Backends(backend), metrics).runner()
             rpc = RpcServer(Backends(backend), metrics)
             async with AsyncExitStack() as stack:
                 if accounts:
                     backend.accounts = await stack.enter_async_context(
-                        open_accounts(client, 2000, b"secret")
+                        open_accounts(client, TIMEOUT_MS, b"secret")
                     )
                 port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
                 address = f"127.0.0.1:{port}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from client.gateway.running import running
+from client.gateway.running import TIMEOUT_MS, running
 from dwcp import errors
 from dwcp.gateway.account_store import HIDDEN, KEY, open_accounts, visible
 from dwcp.gateway.accounts import ROOT, Accounts, Permission, User
@@ -55,7 +55,10 @@ def test_what_a_role_allows(
 
 @in_loop
 async def test_a_change_reaches_every_gateway() -> None:
-    async with running(accounts=True) as found, open_accounts(found.client, 2000, b"x") as other:
+    async with (
+        running(accounts=True) as found,
+        open_accounts(found.client, TIMEOUT_MS, b"x") as other,
+    ):
         one = found.backend.accounts
         assert one is not None
         await one.known()

@@ -20,6 +20,8 @@ from replica.ports import free_port
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 15
+TIMEOUTS = (f"--dial-timeout={WAIT_S}s", f"--command-timeout={WAIT_S}s")
+"""By default, etcdctl allows 2 s for a login and 5 s for a command."""
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +36,7 @@ class Etcdctl:
 
     async def start(self, *words: str, stdin: bytes = b"") -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
-            self._program, "--endpoints", self._address, *words,
+            self._program, "--endpoints", self._address, *TIMEOUTS, *words,
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip

@@ -255,6 +255,7 @@ def test_every_command_of_etcdctl(endpoint: Endpoint, tell: Tell, tmp_path: Path
     """With the default endpoint, as etcdctl reads it from its environment."""
     program = ensure("etcd") / "etcdctl"
     environment = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint.address}
+    environment |= {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
     known = {"LEASE": "", "FILE": str(tmp_path / "keys.db")}
     inputs = {"txn": 'version("a") = "0"\n\nput b 1\n\nput b 2\n\n', "user": "secret\n"}
 

@@ -94,6 +94,7 @@ def test_errors_have_etcds_codes_and_texts() -> None:
         for node in found.loopback.nodes[:3]:
             await node.stop()
         await until(lambda: sum(found.client.connected.values()) == 1, what="disconnected")
+        found.backend.timeout_ms = 100
         code, text = await fails("KV.Put", PUT)
         assert (code, text.split(":")[1]) == (14, " request timed out")
         samples = [m for family in found.metrics.requests.collect() for m in family.samples]

@@ -13,10 +13,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
+import pytest
 
-from client.gateway.running import running
-from client.loopback import Loopback, altered
-from dwcp.client import Client
+from client.gateway.running import Running, running
+from client.loopback import altered
+from dwcp.gateway import health
 from dwcp.gateway.server import BODY_BYTES_MAX
 from replica.waiting import until
 
@@ -46,10 +47,11 @@ Found = dict[str, Any]
 class Caller:
     """What a user of the gateway does."""
 
-    def __init__(self, http: aiohttp.ClientSession, loopback: Loopback, client: Client) -> None:
+    def __init__(self, http: aiohttp.ClientSession, found: Running) -> None:
         self.http = http
-        self.loopback = loopback
-        self.client = client
+        self.loopback = found.loopback
+        self.client = found.client
+        self.backend = found.backend
 
     async def raw(
         self, path: str, body: bytes, method: str = "POST", **headers: str
@@ -76,7 +78,7 @@ async def gateway(*, fast_reads: bool = False) -> AsyncIterator[Caller]:
         running(fast_reads=fast_reads) as found,
         aiohttp.ClientSession(found.url) as http,
     ):
-        yield Caller(http, found.loopback, found.client)
+        yield Caller(http, found)
 
 
 def with_gateway(
@@ -149,7 +151,7 @@ def test_web_pages_are_kept_out() -> None:
     with_gateway(scenario)
 
 
-def test_health_status_version_and_metrics() -> None:
+def test_health_status_version_and_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(caller: Caller) -> None:
         assert await caller.raw("/health", b"", "GET") == (200, {"health": "true", "reason": ""})
         status = await caller.ok("/v3/maintenance/status")
@@ -167,6 +169,8 @@ def test_health_status_version_and_metrics() -> None:
         for node in caller.loopback.nodes[:3]:
             await node.stop()
         await until(lambda: sum(caller.client.connected.values()) == 1, what="disconnected")
+        monkeypatch.setattr(health, "HEALTH_TIMEOUT_MS", 100)
+        caller.backend.timeout_ms = 100
         code, found = await caller.raw("/health", b"", "GET")
         assert (code, found["health"]) == (503, "false")
         late = await caller.error("/v3/kv/put", key=b64("k"))
