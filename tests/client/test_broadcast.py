@@ -19,6 +19,7 @@ from dwcp.client import Client
 from dwcp.watch import EVENTS_WAITING_MAX
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
+from dwcp_replica.node import pending_pulls
 from replica.waiting import until
 
 
@@ -42,7 +43,11 @@ def streams(client: Client) -> int:
     return len(client._watches.streams)
 
 
-def test_an_event_is_signed_once_by_each_member_however_many_watch() -> None:
+def test_an_event_is_signed_once_by_each_member_however_many_watch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)  # progress reports are pages too
+
     async def scenario(loopback: Loopback, client: Client) -> None:
         async with AsyncExitStack() as stack:
             watches = [

@@ -19,6 +19,7 @@ import pytest
 from client.gateway.running import Running, running
 from dwcp.gateway import keys, watches
 from dwcp.gateway.proto import rpc_pb2 as pb
+from dwcp_replica.node import pending_pulls
 from replica.waiting import in_loop, until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -96,13 +97,17 @@ def test_several_watches_on_one_stream_in_order() -> None:
     with_stream(scenario)
 
 
-def test_progress_says_how_far_all_watches_are_and_takes_no_time() -> None:
+def test_progress_says_how_far_all_watches_are_and_takes_no_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)  # members report only when asked
+
     async def scenario(stream: Stream, found: Running) -> None:
         await stream.create(b"quiet/", range_end=b"quiet0")
         await stream.create(b"busy")
         for _ in range(3):
             revision = (await found.client.put("elsewhere", "x")).revision
-            async with asyncio.timeout(2):
+            async with asyncio.timeout(WAIT_S):
                 reached = 0
                 while reached < revision:  # members may lag behind the answer to the put
                     await stream.ask(progress_request=pb.WatchProgressRequest())
