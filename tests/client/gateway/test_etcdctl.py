@@ -151,7 +151,7 @@ def test_lock_and_elect(etcdctl: Path) -> None:
         assert held.startswith("mutex/")
         second = await ctl.start("lock", "mutex")
         waiting = asyncio.create_task(line_of(second))
-        assert (await ctl.run("get", "mutex", "--prefix", "--keys-only"))[0] == held
+        assert (await ctl.run("get", "mutex", "--prefix", "--sort-by=CREATE"))[0] == held
         assert not waiting.done()
         await end(first)
         assert (await waiting).startswith("mutex/")
