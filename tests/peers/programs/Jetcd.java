@@ -29,12 +29,14 @@ public class Jetcd {
   public static void main(String[] endpoints) throws Exception {
     try (Client client = Client.builder().endpoints(endpoints).build()) {
       var kv = client.getKVClient();
-      kv.put(bytes("java/ready"), bytes("yes")).get(20, TimeUnit.SECONDS);
+      var ready = kv.put(bytes("java/ready"), bytes("yes")).get(20, TimeUnit.SECONDS);
       System.out.println("ready");
 
       List<String> seen = new ArrayList<>();
       var all = new CountDownLatch(10);
-      var prefix = WatchOption.builder().isPrefix(true).build();
+      // watch() returns before the watch exists, so the first writes can overtake it.
+      long next = ready.getHeader().getRevision() + 1;
+      var prefix = WatchOption.builder().isPrefix(true).withRevision(next).build();
       try (Watch.Watcher watcher = client.getWatchClient().watch(bytes("java/k"), prefix, news -> {
         for (WatchEvent event : news.getEvents()) {
           seen.add(event.getKeyValue().getKey().toString(UTF_8));
