@@ -25,6 +25,7 @@ from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.store import Outcome, Refusal, Store
 from dwcp_replica.store.watch_events import PulledEvents
+from replica.ports import free_port
 
 
 class LoopbackMember:
@@ -45,7 +46,7 @@ class LoopbackMember:
         metrics = ReplicaMetrics()
         self.handler = ConnectHandler(self, Problems(metrics), metrics)
         self.runner: web.AppRunner | None = None
-        self.port = 0
+        self.port = free_port()
         self.alter_page: Callable[[Page], Page] | None = None
         self.pulls = PendingPulls(self.store, self.page, self.denied)
         self._task: asyncio.Task[None] | None = None
@@ -83,7 +84,6 @@ class LoopbackMember:
         await self.runner.setup()
         site = web.TCPSite(self.runner, "127.0.0.1", self.port)
         await site.start()
-        self.port = self.runner.addresses[0][1]
 
     async def stop(self) -> None:
         if self.runner is not None:
