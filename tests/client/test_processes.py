@@ -17,7 +17,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.operation_queue import Limits
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from dwcp.wire.records import Parameters
 from replica.harness import Http, Operator, Place, Processes
 from replica.waiting import until
@@ -201,8 +201,8 @@ def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: Path) 
 
     async def scenario(processes: Processes, directory: Path) -> None:
         async with Client.from_directory(directory) as client, client.watch("k") as watch:
-            lease = await client.lease_grant(2)
-            await client.put("k", "0", lease=lease.id)
+            # in one request, so that the lease cannot expire before it has its key
+            await client.execute(LeaseGrantRequest(ttl=2, id=7), PutRequest(b"k", b"0", lease=7))
             primary = await primary_of(processes, client)
             processes.kill(primary)
             async with asyncio.timeout(60):
