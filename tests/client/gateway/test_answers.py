@@ -42,7 +42,9 @@ REVISIONS: Final = frozenset(
 OWN: Final = frozenset(("cluster_id", "member_id", "raft_term"))
 """What each cluster has its own of."""
 ENOUGH: Final = {"key": "c2VudGluZWw=", "value": "ZW5vdWdo"}
-QUIET_S: Final = 0.5
+WAIT_S: Final = 20.0
+QUIET_S: Final = 0.2
+"""How long a watch listens for surplus responses after the expected ones."""
 DIFFERENT: Final[dict[str, str]] = {}
 """Cases whose answers differ, with the reason that docs/how-to/gateway.md gives."""
 
@@ -62,12 +64,12 @@ class Store:
         header = (await self._post("/v3/kv/range", every))["header"]
         self._offset = int(header["revision"]) - 1
 
-    async def ask(self, request: Json) -> Json:
+    async def ask(self, request: Json, expected: Json = None) -> Json:
         """The answer to one request of a case, without what is this server's own."""
         if request["op"] == "sleep":
             return await asyncio.sleep(request["seconds"])
         if request["op"] == "watch":
-            return await self._watch(request)
+            return await self._watch(request, expected)
         if request["op"] in LEASES:
             names = {"id": "ID", "ttl": "TTL"}
             fields = {names.get(k, k): v for k, v in request.items() if k != "op"}
@@ -84,7 +86,7 @@ class Store:
             found = json.loads(await answer.read())
         return found if answer.status == 200 else {"status": answer.status, **found}
 
-    async def _watch(self, request: Json) -> Json:
+    async def _watch(self, request: Json, expected: Json) -> Json:
         fields = {k: v for k, v in request.items() if k not in ("op", "during")}
         fields["filters"] = [name.upper() for name in fields.get("filters", [])]
         create = self._shifted(to_json(fields), self._offset)
@@ -98,8 +100,9 @@ class Store:
                 else:
                     await self.ask(one)
             while "ended" not in found:
+                wait_s = WAIT_S if is_incomplete(found, expected) else QUIET_S
                 try:
-                    line = (await socket.receive_json(timeout=QUIET_S))["result"]
+                    line = (await socket.receive_json(timeout=wait_s))["result"]
                 except TimeoutError:
                     break
                 found["events"] += self._own(line.pop("events", []))
@@ -124,6 +127,15 @@ class Store:
             for name, value in found.items()
             if name not in OWN
         }
+
+
+def is_incomplete(found: Json, expected: Json) -> bool:
+    """True if a running watch still lacks a response that its case expects."""
+    return (
+        len(found["events"]) < len(expected.get("events", []))
+        or ("progress_revision" in expected and "progress" not in found)
+        or "compact_revision" in expected
+    )
 
 
 def load() -> list[Json]:
@@ -358,7 +370,8 @@ def test_etcd_and_dwcp_give_the_same_answers(
             for case in load():
                 await asyncio.gather(*(store.clear() for store in stores))
                 for step in steps(case):
-                    theirs, ours = await asyncio.gather(*(store.ask(step) for store in stores))
+                    answers = (store.ask(step, case["expect"]) for store in stores)
+                    theirs, ours = await asyncio.gather(*answers)
                     if theirs != ours:
                         found.setdefault(case["id"], []).append((step, theirs, ours))
         return found
