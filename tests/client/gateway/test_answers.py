@@ -66,8 +66,6 @@ class Store:
 
     async def ask(self, request: Json, expected: Json = None) -> Json:
         """The answer to one request of a case, without what is this server's own."""
-        if request["op"] == "sleep":
-            return await asyncio.sleep(request["seconds"])
         if request["op"] == "watch":
             return await self._watch(request, expected)
         if request["op"] in LEASES:
@@ -370,6 +368,11 @@ def test_etcd_and_dwcp_give_the_same_answers(
             for case in load():
                 await asyncio.gather(*(store.clear() for store in stores))
                 for step in steps(case):
+                    if step["op"] == "sleep":
+                        # Only DWCP's clock moves. No case waits for a lease to expire, and on a
+                        # busy machine etcd's lease would expire between two renewals.
+                        dwcp.loopback.wall_ms += int(step["seconds"] * 1000)
+                        continue
                     answers = (store.ask(step, case["expect"]) for store in stores)
                     theirs, ours = await asyncio.gather(*answers)
                     if theirs != ours:
