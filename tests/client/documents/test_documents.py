@@ -14,6 +14,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.documents import log_route
 from dwcp.documents.doc import Doc
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.gossip import sign_read_token
@@ -75,6 +76,13 @@ async def cluster(
         yield Cluster(tasks, running.genesis, keys)
 
 
+@pytest.fixture
+def long_log_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stall or an election does not make clients fall back to gossip."""
+    monkeypatch.setattr(log_route, "DEADLINE_MS_MIN", 15_000)
+    monkeypatch.setattr(log_route, "DEADLINE_MS_MAX", 15_000)
+
+
 def typed(doc: Doc, text: str) -> None:
     with doc.edit() as edit:
         edit.insert("body", len(str(doc.get("body", "text") or "")), text)
@@ -131,6 +139,7 @@ def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Path) ->
             here.cut({2}, {0, 1, 3})
             mine = ann.doc("notes")
             typed(mine, "Hello")
+            await until(lambda: "notes" in here.documents()[2].store, what="the member has it")
             with pytest.raises(errors.TimedOut, match="1 of 1 members connected"):
                 await mine.safe(timeout_ms=600)
             assert mine.status == "local"
@@ -259,6 +268,7 @@ def test_documents_as_json_and_as_events(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.usefixtures("long_log_deadline")
 def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
     """All members have it from the log at once; gossip between them is cut."""
 
@@ -275,6 +285,7 @@ def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
                 )
             documents = ann._documents
             assert documents is not None
+            await until(lambda: not documents._sending, what="the log answers", seconds=15)
             assert (documents.by_log, documents.by_gossip) == (1, 0)
             place = here.tasks.places[0]
             mode = 'dwcp_sync_mode{mode="Datacenter"}'
@@ -297,6 +308,7 @@ def test_when_the_log_stands_still_edits_are_gossiped(tmp_path: Path) -> None:
             await mine.safe()
             documents = ann._documents
             assert documents is not None
+            await until(lambda: not documents._sending, what="the log misses its deadline")
             assert (documents.by_log, documents.by_gossip) == (0, 1)
             assert documents.log_way.missed_in_a_row == 1
             for _ in range(4):  # as after more of them: it is left alone for longer
@@ -308,6 +320,7 @@ def test_when_the_log_stands_still_edits_are_gossiped(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.usefixtures("long_log_deadline")
 def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: Path) -> None:
     """Both see a conflict; a member tells the brief's metrics of it and of the sync."""
 
@@ -324,8 +337,10 @@ def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: P
                     edit.set("title", value)
             await asyncio.gather(mine.safe(), other.safe())
             await until(lambda: mine.heads == other.heads, what="equal")
-            assert ann._documents is not None
-            assert ann._documents.by_log == 1
+            documents = ann._documents
+            assert documents is not None
+            await until(lambda: not documents._sending, what="the log answers", seconds=15)
+            assert documents.by_log == 1
             member, place = here.documents()[0], here.tasks.places[0]
             await until(lambda: member.store.find("notes").heads == mine.heads, what="level")
             before = time.time()
@@ -379,8 +394,12 @@ def test_a_switch_of_the_protocol_in_the_middle_loses_nothing(
                     )
                 await asyncio.sleep(0.02)  # people type
             await asyncio.gather(mine.safe(), other.safe())
-            status = await here.tasks.http.status(here.tasks.places[0])
-            assert (status["epoch"], status["protocol"]) == (1, then)
+
+            async def switched() -> bool:
+                status = await here.tasks.http.status(here.tasks.places[0])
+                return (status["epoch"], status["protocol"]) == (1, then)
+
+            await here.tasks.http.eventually(switched, what=f"epoch 1 runs {then}")
             await until(lambda: mine.heads == other.heads, what="both equal")
             assert len(mine.document.graph) == 120
             expected = sum(len(f"a{n} ") + len(f"b{n} ") for n in range(60))
@@ -398,7 +417,11 @@ def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> N
             await ann.set_document_settings(DocumentSettings((), author_bytes=3000))
             typed(mine, "x" * 2000)
             await mine.safe()
+            for held in here.documents().values():  # one that lags would accept the next edit
+                await until(lambda r=held: r.quotas._limit() == 3000, what="it knows the quota")
+                await until(lambda r=held: r.quotas.used(ann.public_key), what="it has the edit")
             typed(mine, "z" * 2000)
+            await until(lambda: "quota" in mine._owner.standing(), what="a member refuses it")
             with pytest.raises(errors.TimedOut, match="quota"):
                 await mine.safe(timeout_ms=1500)
             assert mine.status == "local"
