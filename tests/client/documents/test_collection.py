@@ -11,6 +11,7 @@ from client.documents.test_documents import Cluster, cluster, shows, typed
 from dwcp.client import Client
 from dwcp.wire.frontiers import Frontier
 from dwcp.wire.strategies import DocumentSettings
+from dwcp_replica.node import frontier_voter
 from replica.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
@@ -18,12 +19,17 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 EDITS = 30
 
 
+@pytest.fixture(autouse=True)
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set before the members start, because they begin by waiting for one interval."""
+    monkeypatch.setattr(frontier_voter, "LOOK_S", 0.1)
+
+
 def hurry(here: Cluster) -> None:
-    """Members look often, and forget little."""
+    """Members vote to delete even a few edits."""
     for replica in here.tasks.running.values():
         running = replica.running
         assert running is not None
-        running.frontier_voter.look_s = 0.1
         running.frontier_voter.worth_operations = EDITS
 
 
