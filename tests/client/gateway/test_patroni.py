@@ -46,6 +46,8 @@ def use(patroni: Patroni, processes: Processes, tell: Callable[[str], None]) -> 
     patroni.start("pg1", "pg2")
     patroni.wait("the others follow", lambda: replicas(patroni) == 2, 90)
     patroni.sql("pg0", "create table kept (value int); insert into kept values (7)")
+    table = "select to_regclass('kept')"  # replication is asynchronous
+    patroni.wait("both have it", lambda: all(patroni.sql(n, table) for n in ("pg1", "pg2")), 60)
 
     patroni.node("pg0").kill()
     processes.kill(processes.places[0])
@@ -61,6 +63,9 @@ def use(patroni: Patroni, processes: Processes, tell: Callable[[str], None]) -> 
     patroni.wait("the other node follows it", lambda: replicas(patroni) == 1, 60)
     patroni.control("switchover", SCOPE, "--leader", leader, "--candidate", other, "--force")
     patroni.wait("it leads", lambda: patroni.leader() == other, 60)
+    patroni.wait(
+        "it is promoted", lambda: patroni.sql(other, "select pg_is_in_recovery()") == "f", 60
+    )
     patroni.sql(other, "insert into kept values (8)")
 
 
