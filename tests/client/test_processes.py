@@ -185,7 +185,7 @@ def test_without_a_quorum_the_error_says_what_is_known(tmp_path: Path) -> None:
             for place in processes.places[:2]:
                 processes.signal(place, signal.SIGSTOP)
             with pytest.raises(errors.NotEnoughReplies, match="0 of the 2 matching replies"):
-                await client.put("a", "2", timeout_ms=1500)
+                await client.put("b", "2", timeout_ms=500)  # it may be executed at any later time
             for place in processes.places[:2]:
                 processes.signal(place, signal.SIGCONT)
             assert (await client.put("a", "3")).revision >= 3
