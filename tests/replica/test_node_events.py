@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Retired
 from dwcp_replica.durable import DataDirectory
+from dwcp_replica.node import pace
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
+from replica.harness import Tasks
 from replica.test_node_signatures import GENESIS
-from replica.waiting import in_loop
+from replica.waiting import in_loop, until
 
 
 @in_loop
@@ -37,3 +42,33 @@ async def _retire(path: Path) -> None:
 def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path: Path) -> None:
     """A quorum held the start of epoch 0 in the same moment in which epoch 1 began."""
     _retire(tmp_path)
+
+
+@in_loop
+async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pace, "QUICK_S_MAX", 0.0)  # the event loop never waits for the disk
+    async with Tasks(tmp_path) as cluster:
+        records = (await cluster.bootstrap()).records
+        _, member = await cluster.invite(records)
+        members = (*records.current.members[1:], member)
+        place, release, sync = cluster.places[3], threading.Event(), os.fdatasync
+        running = cluster.running[place.name].running
+        assert running is not None
+
+        def held(fd: int) -> None:
+            if Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(place.data / "wal"):
+                assert release.wait(60)
+            sync(fd)
+
+        monkeypatch.setattr(os, "fdatasync", held)
+        try:
+            order = cluster.operator.order(records, members)
+            await cluster.operator.post(cluster.places, "orders", order)
+            await until(lambda: running.engine.record.epoch == 1, what="the next epoch")
+            status = cluster.running[place.name].status()
+            primary = members[running.engine.standing.primary].name
+            assert (status.epoch, status.primary, status.settled) == (1, primary, False)
+        finally:
+            release.set()

@@ -144,6 +144,7 @@ def _of_record(record: EpochRecord, name: str) -> dict[str, Any]:
 
 
 def _of_running(running: RunningReplica) -> dict[str, Any]:
+    """While a new epoch waits for the disk, `standing.record` is newer than `running.record`."""
     standing = running.engine.standing
     leads = standing.active and standing.primary == running.me
     return {
@@ -154,11 +155,11 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "modes": _modes(running),
         "view": standing.view,
         "active": standing.active,
-        "primary": running.record.members[standing.primary].name,
+        "primary": standing.record.members[standing.primary].name,
         "role": "learner" if running.me is None else ROLES[running.record.protocol][leads],
         "id": running.me,
         "is_member": running.me is not None,
-        "settled": running.settled,
+        "settled": running.settled and running.record.epoch == standing.epoch,
         "last_index": standing.last,
         "prepared_index": standing.prepared,
         "final_index": standing.final,
@@ -176,7 +177,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "pending_requests": standing.pending,
         "commit_age_ms": running.pulse.commit_age_ms,
         "mute": standing.mute,
-        "evidence": tuple(_summary(running.record, found) for found in standing.evidence),
+        "evidence": tuple(_summary(standing.record, found) for found in standing.evidence),
         "peers": _peers(running),
     }
 
