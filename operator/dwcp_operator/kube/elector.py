@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -44,7 +44,15 @@ class Elector:
     before it has ended.
     """
 
-    def __init__(self, api: KubeApi, namespace: str, name: str, identity: str) -> None:
+    def __init__(
+        self,
+        api: KubeApi,
+        namespace: str,
+        name: str,
+        identity: str,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._clock = clock
         self._api = api
         self._namespace = namespace
         self._name = name
@@ -52,13 +60,13 @@ class Elector:
         self._lease: Object | None = None
         self._seen: tuple[str, float] | None = None
         self._valid_until = 0.0
-        self.contact_at = time.monotonic()
+        self.contact_at = self._clock()
         """When the API server last answered, by the monotonic clock."""
 
     @property
     def held(self) -> bool:
         """True while this process may act."""
-        return self._lease is not None and time.monotonic() < self._valid_until
+        return self._lease is not None and self._clock() < self._valid_until
 
     def require(self) -> None:
         """Raise LeaseLostError unless this process may act."""
@@ -103,7 +111,7 @@ class Elector:
 
     async def _try(self) -> bool:
         found = await self._api.get(LEASE, self._namespace, self._name)
-        sent = self.contact_at = time.monotonic()
+        sent = self.contact_at = self._clock()
         if found is None:
             body = self._body(transitions=0)
             return await self._write(self._api.create(body), sent)
@@ -129,14 +137,14 @@ class Elector:
         spec = found.get("spec", {})
         if spec.get("holderIdentity", "") in ("", self._identity):
             return True
-        version, now = found["metadata"]["resourceVersion"], time.monotonic()
+        version, now = found["metadata"]["resourceVersion"], self._clock()
         if self._seen is None or self._seen[0] != version:
             self._seen = (version, now)
         return now - self._seen[1] >= float(spec.get("leaseDurationSeconds", DURATION_S))
 
     async def _renew(self) -> None:
         assert self._lease is not None, "renewed after it was acquired"
-        sent = time.monotonic()
+        sent = self._clock()
         body = {**self._lease, "spec": {**self._lease["spec"], "renewTime": _now()}}
         try:
             self._lease = await self._api.replace(body)
@@ -151,7 +159,7 @@ class Elector:
                 raise LeaseLostError(f"the lease is held by {holder or 'nobody'}") from None
             self._lease = found
             return
-        self._valid_until, self.contact_at = sent + HOLD_S, time.monotonic()
+        self._valid_until, self.contact_at = sent + HOLD_S, self._clock()
 
     def _body(self, *, transitions: int) -> Object:
         now = _now()

@@ -8,22 +8,35 @@ from dwcp_operator.kube import elector
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.elector import Elector, LeaseLostError
 from kube.apiserver import ApiServer, serving
-from replica.waiting import in_loop
+from replica.waiting import in_loop, until
 
 PLACE = ("leases", "ops", "dwcp-operator")
 
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same rules, ten times as fast."""
-    monkeypatch.setattr(elector, "DURATION_S", 1)
-    monkeypatch.setattr(elector, "HOLD_S", 0.5)
-    monkeypatch.setattr(elector, "RENEW_EVERY_S", 0.05)
-    return
+    monkeypatch.setattr(elector, "RENEW_EVERY_S", 0.005)
 
 
-def make(api: KubeApi, identity: str) -> Elector:
-    return Elector(api, "ops", "dwcp-operator", identity)
+class Clock:
+    """Time that passes only when the test says so."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+
+    async def advance(self, seconds: float, *electors: Elector) -> None:
+        """Let time pass, and wait until these have heard from the API server again."""
+        self.now_s += seconds
+        await until(lambda: all(e.contact_at == self.now_s for e in electors), what="an answer")
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+def make(api: KubeApi, identity: str, clock: Clock) -> Elector:
+    return Elector(api, "ops", "dwcp-operator", identity, lambda: clock.now_s)
 
 
 def holder(server: ApiServer) -> str:
@@ -31,11 +44,11 @@ def holder(server: ApiServer) -> str:
 
 
 @in_loop
-async def test_of_two_that_want_it_one_holds_it() -> None:
+async def test_of_two_that_want_it_one_holds_it(clock: Clock) -> None:
     async with serving() as (server, api):
-        first, second = make(api, "a"), make(api, "b")
+        first, second = make(api, "a", clock), make(api, "b", clock)
         waits = {asyncio.create_task(e.acquire()) for e in (first, second)}
-        done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED, timeout=5)
+        done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED, timeout=20)
         assert len(done) == 1
         assert first.held != second.held
         assert holder(server) == ("a" if first.held else "b")
@@ -44,27 +57,32 @@ async def test_of_two_that_want_it_one_holds_it() -> None:
 
 
 @in_loop
-async def test_a_lease_that_is_renewed_is_never_taken() -> None:
+async def test_a_lease_that_is_renewed_is_never_taken(clock: Clock) -> None:
     async with serving() as (_, api):
-        first, second = make(api, "a"), make(api, "b")
+        first, second = make(api, "a", clock), make(api, "b", clock)
         await first.acquire()
         hold, wait = asyncio.create_task(first.hold()), asyncio.create_task(second.acquire())
-        done, _ = await asyncio.wait({hold, wait}, timeout=2 * elector.DURATION_S)
-        assert not done
+        while clock.now_s < 2 * elector.DURATION_S:
+            await clock.advance(2, first, second)
+        assert not hold.done()
+        assert not wait.done()
         assert first.held
         for task in (hold, wait):
             task.cancel()
+        await asyncio.wait((hold, wait))
 
 
 @in_loop
-async def test_a_silent_holder_stops_acting_before_another_begins() -> None:
+async def test_a_silent_holder_stops_acting_before_another_begins(clock: Clock) -> None:
     async with serving() as (server, api):
-        first, second = make(api, "a"), make(api, "b")
+        first, second = make(api, "a", clock), make(api, "b", clock)
         await first.acquire()
-        began = asyncio.get_running_loop().time()
-        await asyncio.wait_for(second.acquire(), timeout=5)
-        assert asyncio.get_running_loop().time() - began >= elector.DURATION_S
+        assert not await second._try()
+        await clock.advance(elector.DURATION_S - 1)
+        assert not await second._try()
         assert not first.held
+        await clock.advance(1)
+        await asyncio.wait_for(second.acquire(), timeout=20)
         with pytest.raises(LeaseLostError):
             first.require()
         with pytest.raises(LeaseLostError, match="held by b"):
@@ -73,52 +91,60 @@ async def test_a_silent_holder_stops_acting_before_another_begins() -> None:
 
 
 @in_loop
-async def test_a_holder_whose_api_server_is_away_ends() -> None:
+async def test_a_holder_whose_api_server_is_away_ends(clock: Clock) -> None:
     async with serving() as (server, api):
-        first = make(api, "a")
+        first = make(api, "a", clock)
         await first.acquire()
         server.away = True
+        await clock.advance(elector.HOLD_S)
         with pytest.raises(LeaseLostError):
-            await asyncio.wait_for(first.hold(), timeout=5)
+            await asyncio.wait_for(first.hold(), timeout=20)
 
 
 @in_loop
-async def test_a_short_absence_of_the_api_server_is_survived() -> None:
+async def test_a_short_absence_of_the_api_server_is_survived(
+    clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
     async with serving() as (server, api):
-        first = make(api, "a")
+        first = make(api, "a", clock)
         await first.acquire()
         server.away = True
         hold = asyncio.create_task(first.hold())
-        await asyncio.sleep(3 * elector.RENEW_EVERY_S)
+        await clock.advance(2)
+        await until(lambda: "lease-renewal-failed" in caplog.messages, what="a failed renewal")
         server.away = False
-        done, _ = await asyncio.wait({hold}, timeout=2 * elector.HOLD_S)
-        assert not done
+        while clock.now_s < 2 * elector.HOLD_S:
+            await clock.advance(2, first)
+        assert not hold.done()
         assert first.held
         hold.cancel()
+        await asyncio.wait((hold,))
 
 
 @in_loop
-async def test_a_released_lease_is_taken_at_once_and_by_the_same_identity_too() -> None:
+async def test_a_released_lease_is_taken_at_once_and_by_the_same_identity_too(clock: Clock) -> None:
     async with serving() as (_, api):
-        first, second = make(api, "a"), make(api, "b")
+        first, second = make(api, "a", clock), make(api, "b", clock)
         await first.acquire()
-        await make(api, "a").acquire()  # the same container, started again
+        await make(api, "a", clock).acquire()  # the same container, started again
         await first.release()
         assert not first.held
-        third = make(api, "a")
-        await asyncio.wait_for(third.acquire(), timeout=elector.DURATION_S / 2)
+        third = make(api, "a", clock)
+        await asyncio.wait_for(third.acquire(), timeout=20)
         await third.release()
-        await asyncio.wait_for(second.acquire(), timeout=elector.DURATION_S / 2)
+        await asyncio.wait_for(second.acquire(), timeout=20)
 
 
 @in_loop
-async def test_an_api_server_that_is_away_is_waited_for() -> None:
+async def test_an_api_server_that_is_away_is_waited_for(
+    clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
     async with serving() as (server, api):
         server.away = True
-        first = make(api, "a")
+        first = make(api, "a", clock)
         wait = asyncio.create_task(first.acquire())
-        await asyncio.sleep(3 * elector.RENEW_EVERY_S)
+        await until(lambda: "lease-wait" in caplog.messages, what="a failed attempt")
         assert not wait.done()
         server.away = False
-        await asyncio.wait_for(wait, timeout=5)
+        await asyncio.wait_for(wait, timeout=20)
         assert first.held
