@@ -67,6 +67,7 @@ def test_a_strategy_is_obeyed_only_where_that_is_allowed(stage: Stage) -> None:
 def test_a_taken_port_counts_as_a_failed_start(stage: Stage) -> None:
     port = stage.file.members[2].peer_port
     with socket.socket() as thief:
+        thief.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # it may be in TIME_WAIT
         thief.bind((ports.LOOPBACK, port))
         thief.listen()
         stage.start(2)
