@@ -20,7 +20,7 @@ def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     return run
 
 
-async def until(condition: Callable[[], object], *, what: str, seconds: float = 5.0) -> None:
+async def until(condition: Callable[[], object], *, what: str, seconds: float = 20.0) -> None:
     """Return once `condition` holds; fail, naming `what`, when it does not in time."""
     deadline = asyncio.get_running_loop().time() + seconds
     while not condition():

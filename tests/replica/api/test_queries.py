@@ -9,11 +9,12 @@ import msgspec
 
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer
+from dwcp.operation_queue import Limits
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import Failure, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
 from replica.harness import QUICK, RawClient, Tasks
-from replica.waiting import in_loop
+from replica.waiting import in_loop, until
 
 READ = RangeRequest(b"k")
 FAST = msgspec.structs.replace(QUICK, fast_reads=True)
@@ -97,7 +98,8 @@ async def test_limits_are_those_of_ordered_reads(tmp_path: Path) -> None:
 async def test_a_client_reads_beside_the_log_and_one_liar_does_not_matter(tmp_path: Path) -> None:
     async with Tasks(tmp_path, liars={2: "wrong-replies"}) as cluster:
         genesis = await cluster.operator.bootstrap(cluster.places, FAST)
-        async with Client.connect(genesis, cluster.client) as client:
+        patient = Limits(read_ms=5000)  # a read that takes longer goes through the log
+        async with Client.connect(genesis, cluster.client, limits=patient) as client:
             for n in range(30):
                 await client.put("k", str(n))
                 found = await client.get("k")
@@ -127,6 +129,7 @@ async def test_after_a_restart_a_replica_waits_until_it_is_as_far_as_it_was(tmp_
         await cluster.http.eventually(lambda: _runs(process), what="running")
         running = process.running
         assert running is not None
+        await until(lambda: running.store.applied_index >= running.replay_upto, what="the replay")
         query = client.query(READ)
         answer = await cluster.http.post(alone, query)
         behind = running.store.applied_index < running.engine.standing.last

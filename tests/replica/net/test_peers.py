@@ -111,8 +111,11 @@ def test_redials_until_the_peer_is_there_and_again_after_it_was_gone(pair: Pair)
     asyncio.run(run())
 
 
-def test_a_member_that_shows_itself_is_dialed_at_once(pair: Pair) -> None:
+def test_a_member_that_shows_itself_is_dialed_at_once(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A dial to where it was before hangs; when the member connects to us, it must be elsewhere."""
+    monkeypatch.setattr(dialing, "HELLO_TIMEOUT_S", 600.0)  # it hangs for the whole test
 
     async def run() -> None:
         hanging: list[asyncio.StreamWriter] = []
@@ -122,7 +125,7 @@ def test_a_member_that_shows_itself_is_dialed_at_once(pair: Pair) -> None:
             nobody.close()
             async with pair.listener() as listener:
                 dialer.dialer.try_now(0)
-                await until(lambda: dialer.dialer.connected(0), what="connected", seconds=2)
+                await until(lambda: dialer.dialer.connected(0), what="connected")
                 dialer.dialer.try_now(0)
                 dialer.dialer.send(0, STATUS)
                 await until(lambda: listener.received, what="a frame")

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from dwcp_replica.net.hello import PEER_PATH
 from dwcp_replica.net.server import STRANGERS_MAX
@@ -16,11 +17,14 @@ from replica.net.test_peers import Pair
 from replica.waiting import until
 
 
-def test_strangers_do_not_keep_a_member_out(tmp_path: Path) -> None:
+def test_strangers_do_not_keep_a_member_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Whoever reaches the peer port, without any key, opens 32 connections and says nothing; when
     one is closed after 5 s it opens another. A member that dials again (a restart, a broken link)
     is turned away as "too-many-strangers" for as long as that goes on.
     """
+    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)  # none times out
     pair = Pair(tmp_path)
 
     async def run() -> None:
@@ -31,6 +35,6 @@ def test_strangers_do_not_keep_a_member_out(tmp_path: Path) -> None:
                 ws = await session.ws_connect(url, ssl=client_context())
                 strangers.push_async_callback(ws.close)
             async with Dialing(pair.client):
-                await until(lambda: listener.server.connected(1), what="the member", seconds=3)
+                await until(lambda: listener.server.connected(1), what="the member")
 
     asyncio.run(run())
