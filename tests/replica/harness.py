@@ -84,6 +84,8 @@ _log = logging.getLogger("dwcp_replica.tests")
 CLUSTER = "test"
 NAMESPACE = "default"
 QUICK = Parameters(checkpoint_interval=10, request_timeout_ms=2000)
+PATIENT = Parameters(checkpoint_interval=10, request_timeout_ms=20_000)
+"""For tests that need the leader to stay, even if a member stalls for two seconds."""
 
 
 @dataclass
@@ -596,9 +598,9 @@ class Tasks:
             for member in members
         )
 
-    async def bootstrap(self) -> RawClient:
+    async def bootstrap(self, parameters: Parameters = QUICK) -> RawClient:
         """Make it a cluster; a client with an open session."""
-        genesis = self.genesis = await self.operator.bootstrap(self.places)
+        genesis = self.genesis = await self.operator.bootstrap(self.places, parameters)
         await until(self._is_meshed, what="every member connected to every other")
         client = RawClient(genesis.record, self.client)
         replies = await self.http.post_all(self.places, client.opening())
@@ -608,6 +610,6 @@ class Tasks:
 
 
 __all__ = [
-    "CLUSTER", "NAMESPACE", "QUICK", "Answer", "Http", "Operator", "Place", "Processes",
-    "RawClient", "Tasks", "decode_answer", "until",
+    "CLUSTER", "NAMESPACE", "PATIENT", "QUICK", "Answer", "Http", "Operator", "Place",
+    "Processes", "RawClient", "Tasks", "decode_answer", "until",
 ]  # fmt: skip

@@ -54,6 +54,7 @@ async def test_a_dead_primary_is_replaced_on_a_busy_machine(
             (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(tmp_path / "client.key")
             async with Client.from_directory(tmp_path) as client:
+                await client.put("key", "first")  # any election at the start is over
                 with busy_processors():
                     before = await http.status(processes.places[1])
                     until_s = time.monotonic() + BUSY_S

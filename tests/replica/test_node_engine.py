@@ -20,7 +20,7 @@ from dwcp_replica.durable import DiskFailure
 from dwcp_replica.node import engine, log_compactor, pace
 from dwcp_replica.node.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
-from replica.harness import Place, Tasks
+from replica.harness import PATIENT, Place, Tasks
 from replica.waiting import in_loop, until
 
 SYNC = os.fdatasync
@@ -44,7 +44,7 @@ async def test_nothing_is_sent_before_it_is_durable(
 ) -> None:
     """The primary's disk stands still: no backup may see what it proposes meanwhile."""
     async with Tasks(tmp_path) as cluster:
-        client = await cluster.bootstrap()
+        client = await cluster.bootstrap(PATIENT)
         primary = cluster.places[0]
         held, release = threading.Event(), threading.Event()
 
@@ -80,7 +80,7 @@ async def test_one_sync_serves_all_that_gathered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Tasks(tmp_path) as cluster:
-        client = await cluster.bootstrap()
+        client = await cluster.bootstrap(PATIENT)
         primary = cluster.places[0]
         gate, syncs = threading.Semaphore(0), []
 

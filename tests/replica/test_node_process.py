@@ -16,7 +16,7 @@ import pytest
 from dwcp.wire.envelope import Reply
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Parameters
-from replica.harness import Http, Operator, Place, Processes, RawClient
+from replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 from replica.waiting import in_loop
 
 pytestmark = pytest.mark.processes
@@ -81,17 +81,17 @@ async def test_kill_9_and_restart_keep_everything(cluster: Processes) -> None:
 @in_loop
 async def test_sigterm_hands_over_and_leaves_in_time(cluster: Processes) -> None:
     async with Http() as http:
-        client = await _bootstrap(http, cluster)
+        client = await _bootstrap(http, cluster, PATIENT)
         primary = cluster.places[0]
         assert (await http.status(primary))["role"] == "primary"
         began = time.monotonic()
         cluster.signal(primary, signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, primary) == 0
         assert time.monotonic() - began < 5
+        client.agreed(await http.post_all(cluster.places[1:], client.put(b"k", b"v")))
         for place in cluster.places[1:]:
             status = await http.status(place)
             assert (status["view"], status["primary"]) == (2, "test-1")
-        client.agreed(await http.post_all(cluster.places[1:], client.put(b"k", b"v")))
         events = [event["event"] for event in _events(cluster, primary)]
         assert events[-1] == "stopped"
         assert "handed-over" in events
@@ -99,7 +99,9 @@ async def test_sigterm_hands_over_and_leaves_in_time(cluster: Processes) -> None
         began = time.monotonic()
         cluster.signal(backup, signal.SIGINT)
         assert await asyncio.to_thread(cluster.wait, backup) == 0
-        assert time.monotonic() - began < 2
+        assert time.monotonic() - began < 5
+        said = {event["event"] for event in _events(cluster, backup)}
+        assert not said & {"handed-over", "hand-over-timed-out"}, "a backup waits for nobody"
 
 
 @in_loop
@@ -226,6 +228,8 @@ async def test_a_damaged_log_makes_mute(cluster: Processes, kind: str) -> None:
             if kind == "tail":
                 await http.eventually(voting_again, what="votes in a later epoch")
                 assert await http.metric(place, "dwcp_muted") == 0
+                # The status can be ahead of the disk. A reply cannot.
+                await http.post_all(cluster.places, client.put(b"m%d" % start))
             else:
                 status = await http.status(place)
                 assert (status["mute"], status["ready"]) == (f"damaged {kind}", False)

@@ -11,7 +11,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.committed import Committed, proves
 from dwcp.wire.envelope import Reply
 from dwcp.wire.records import Trust, scope_of
-from replica.harness import Tasks
+from replica.harness import PATIENT, Tasks
 
 
 def cluster(directory: Path, trust: Trust) -> Tasks:
@@ -25,7 +25,7 @@ def cluster(directory: Path, trust: Trust) -> Tasks:
 def test_a_leader_stops_and_the_others_go_on(tmp_path: Path, trust: Trust) -> None:
     async def run() -> None:
         async with cluster(tmp_path, trust) as tasks:
-            client = await tasks.bootstrap()
+            client = await tasks.bootstrap(PATIENT)
             first = await tasks.http.post_all(tasks.places, client.put(b"a", b"1"))
             client.agreed(first)
             said = await tasks.http.status(tasks.places[1])

@@ -13,7 +13,7 @@ from dwcp.wire.envelope import Rejected
 from dwcp.wire.peer import Equivocation
 from dwcp.wire.records import scope_of
 from dwcp_replica.durable.proofs import ProofArchive
-from replica.harness import Place, RawClient, Tasks
+from replica.harness import PATIENT, Place, RawClient, Tasks
 from replica.waiting import in_loop
 
 
@@ -45,7 +45,7 @@ async def test_a_status_is_signed_with_the_callers_nonce(tmp_path: Path) -> None
 @in_loop
 async def test_a_status_says_where_the_replica_stands(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        client = await cluster.bootstrap()
+        client = await cluster.bootstrap(PATIENT)
         for n in range(11):
             await cluster.http.post_all(cluster.places, client.put(b"k%d" % n))
         for number, place in enumerate(cluster.places):
@@ -75,7 +75,7 @@ async def test_a_status_says_where_the_replica_stands(tmp_path: Path) -> None:
 @in_loop
 async def test_the_metrics_of_the_brief_are_there(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        client = await cluster.bootstrap()
+        client = await cluster.bootstrap(PATIENT)
         await cluster.http.post_all(cluster.places, client.put(b"k"))
         primary, backup = cluster.places[0], cluster.places[1]
         expected = {
