@@ -233,8 +233,9 @@ async def test_a_new_cluster_begins_from_a_backup_and_goes_on(
 
 @in_loop
 async def test_another_backup_than_the_genesis_names_is_not_taken(
-    taken: VerifiedBackup, tmp_path: Path
+    taken: VerifiedBackup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("dwcp_replica.node.restore_backup.AGAIN_S", 0.3)
     source = tmp_path / "young.dwcpbackup"
     source.write_bytes(taken[0])
     origin = imported(taken[1]).origin
@@ -255,7 +256,8 @@ async def test_another_backup_than_the_genesis_names_is_not_taken(
             return "this cluster begins from entry" in (status["reason"] or "")
 
         await http.eventually(told, what="why the backup is not taken")
-        source.write_bytes(taken[1])  # it is looked at again
+        (tmp_path / "right").write_bytes(taken[1])
+        (tmp_path / "right").replace(source)  # it is looked at again
         await http.all_ready(cluster.places)
 
 

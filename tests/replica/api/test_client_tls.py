@@ -88,8 +88,9 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
             await order(pinned)
         (tmp_path / "ca.crt").unlink()
         async with Client.from_directory(tmp_path) as client:
+            await until(lambda: client.refused.get("certificate"), what="refused")
             with pytest.raises(errors.TimedOut, match="TLS certificate differs from the one"):
-                await client.put("k", "v", timeout_ms=2000)
+                await client.put("k", "v", timeout_ms=200)
 
 
 @in_loop
@@ -146,8 +147,12 @@ async def test_a_certificate_for_another_address_is_refused(tmp_path: Path) -> N
         genesis = await genesis_of(cluster)
         trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")
         async with Client.connect(genesis, cluster.client, authority=trust) as client:
+            await until(
+                lambda: all("certificate" in str(c.problem) for c in client._connections),
+                what="refused",
+            )
             with pytest.raises(errors.TimedOut, match="certificate"):
-                await client.put("k", "v", timeout_ms=2000)
+                await client.put("k", "v", timeout_ms=200)
 
 
 def test_files_that_do_not_fit_are_refused_at_the_start(
