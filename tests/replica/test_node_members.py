@@ -214,6 +214,9 @@ def keys_on(place: Place, seed: bytes) -> list[str]:
 
 async def rotate(cluster: Tasks, raw: RawClient, place: Place) -> int:
     """Change the key of a running member; the epoch that begins with it."""
+    running = cluster.running[place.name].running
+    assert running is not None
+    await until(lambda: running.record == raw.records.current, what="the epoch is on its disk")
     shown = await cluster.operator.next_key(place, raw.records)
     members = with_key(raw.records, place.name, shown.identity)
     await cluster.operator.post(

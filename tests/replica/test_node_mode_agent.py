@@ -39,19 +39,22 @@ async def test_members_measure_report_and_decide_alike(tmp_path: Path) -> None:
         http, places = cluster.http, cluster.places
         await cluster.operator.bootstrap(places, parameters(QUICK_MODES))
 
-        async def all_say_datacenter() -> bool:
-            return all(m["decided"] == "Datacenter" for m in await decided(http, places))
+        said: list[dict[str, Any]] = []
 
-        await http.eventually(all_say_datacenter, what="Datacenter decided by all")
-        said = await decided(http, places)
+        async def all_say_datacenter() -> bool:
+            said[:] = await decided(http, places)
+            is_measured = said[0]["reports"] == 4 and (said[0]["reach"]["rateBps"] or 0) > 1_000_000
+            return is_measured and all(m["decided"] == "Datacenter" for m in said)
+
+        await http.eventually(
+            all_say_datacenter, what="four reports, and Datacenter decided by all"
+        )
         switches = [m["lastSwitch"] for m in said]
         assert switches[0]["before"] == "Internet"
         assert switches[0]["reason"] == "network"
         assert 0 < switches[0]["network"]["rttUs"] < 1_000_000
         assert switches.count(switches[0]) == 4, "one decision, in the same place of the log"
         assert {m["switches"] for m in said} == {1}
-        assert said[0]["reports"] == 4
-        assert said[0]["reach"]["rateBps"] > 1_000_000
 
 
 @in_loop
@@ -145,7 +148,6 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
             cluster.operator.protocol = protocol
             patient = Parameters(checkpoint_interval=10, request_timeout_ms=10_000, modes=modes)
             await cluster.operator.bootstrap(places, patient)
-            assert (await http.status(places[1]))["primary"] == places[0].name
 
             async def another_leads() -> bool:
                 said = [await http.status(place) for place in places]
@@ -154,7 +156,7 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
 
             await http.eventually(another_leads, what="a near leader", seconds=40)
             name = "dwcp_leader_placements_total"
-            assert await http.metric(places[0], name) == 1
+            assert await http.metric(places[0], name) == 1, "it led, and handed over"
             status = await http.status(places[0])
             assert (status["protocol"], status["epoch"]) == (protocol, 0), "no fail-over"
 

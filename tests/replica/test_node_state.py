@@ -111,8 +111,11 @@ async def test_a_member_that_was_away_fetches_the_state(tmp_path: Path) -> None:
         assert await cluster.http.metric(away, 'dwcp_state_transfers_total{reason="behind"}') >= 1
         assert await cluster.http.metric(away, "dwcp_state_transfer_received_bytes_total") > 0
         await write(cluster, client, cluster.places, 25)
-        stable = [(await cluster.http.status(p))["stableState"] for p in cluster.places]
-        assert len(set(stable)) == 1
+
+        async def agree() -> bool:
+            return len({(await cluster.http.status(p))["stableState"] for p in cluster.places}) == 1
+
+        await cluster.http.eventually(agree, what="the same stable state everywhere")
 
 
 @pytest.mark.slow

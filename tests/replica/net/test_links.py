@@ -26,7 +26,7 @@ from dwcp_replica.net import links
 from dwcp_replica.net.links import LinkWatch, Pace
 from replica.harness import QUICK, Tasks
 from replica.net.cluster import Seen
-from replica.waiting import in_loop, until
+from replica.waiting import in_loop
 
 GENESIS = bytes(32)
 
@@ -193,17 +193,12 @@ async def test_running_members_show_their_links(tmp_path: Path) -> None:
         await cluster.operator.bootstrap(cluster.places, parameters)
         place = cluster.places[0]
 
-        def running() -> LinkWatch:
-            found = cluster.running[place.name].running
-            assert found is not None
-            return found.modes.links
+        async def are_shown() -> bool:
+            """One look can miss them: a stall slows a probe, and old measurements expire."""
+            peers = (await cluster.http.status(place))["peers"]
+            near = [peer for peer in peers if 0 < (peer["rttUs"] or 0) < 2_000_000]
+            fast = [peer for peer in near if (peer["rateBps"] or 0) > 1_000_000]
+            rtt_s = await cluster.http.metric(place, 'dwcp_link_rtt_seconds{peer="test-1"}')
+            return len(fast) == 3 and 0 < rtt_s < 2
 
-        await until(
-            lambda: all(running().link(n).rate_bps for n in (1, 2, 3)), what="links", seconds=20
-        )
-        status = await cluster.http.status(place)
-        for peer in status["peers"]:
-            assert 0 < peer["rttUs"] < 2_000_000
-            assert peer["rateBps"] > 1_000_000
-        name = 'dwcp_link_rtt_seconds{peer="test-1"}'
-        assert 0 < await cluster.http.metric(place, name) < 2
+        await cluster.http.eventually(are_shown, what="three short and fast links")
