@@ -336,6 +336,7 @@ def down(layout: Layout) -> list[str]:
     deadline = time.monotonic() + DOWN_S_MAX
     names = [m.name for m in cluster.members]
     before = find_members(layout, names)
+    gateway = find_gateway(layout)  # the supervisor removes the file that names it
     said = []
     supervisor = find_supervisor(read_supervisor(layout))
     if supervisor is not None:
@@ -346,17 +347,18 @@ def down(layout: Layout) -> list[str]:
             kill(supervisor)
         how = "stopped" if ended else "killed"
         said.append(f"supervisor (pid {supervisor.pid}) {how}")
-    gateway = find_gateway(layout)
-    if gateway is not None:
+    if (orphan := find_gateway(layout)) is not None:
+        gateway = orphan
         terminate(gateway)
     # Members that had no supervisor, and those that were just being started by it.
     left = find_members(layout, names)
     for process in left.values():
         terminate(process)
-    if not wait_gone(list(left.values()), deadline - 1.0):
-        for process in left.values():
+    stopping = [process for process in (*left.values(), gateway) if process is not None]
+    if not wait_gone(stopping, deadline - 1.0):
+        for process in stopping:
             kill(process)
-        wait_gone(list(left.values()), deadline)
+        wait_gone(stopping, deadline)
     said += [f"{name} (pid {p.pid}) stopped" for name, p in sorted((before | left).items())]
     return said
 
