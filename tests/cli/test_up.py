@@ -21,6 +21,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
+from cli.test_demo import left_running
 from dwcp.wire.records import SignedGenesis
 from dwcp_cli.group import dwcp
 from dwcp_operator.local.ports import is_free
@@ -325,6 +326,13 @@ def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: L
     assert failed.returncode == 1
     assert "waiting for a quorum" in failed.stdout
     assert "Available. Try" not in failed.stdout
+
+
+def test_a_start_that_times_out_leaves_nothing_running(cluster: Local) -> None:
+    failed = cluster.dwcp("up", "-f", str(MANIFEST), "--detach", "--timeout", "1ms")
+    assert failed.returncode == 1
+    assert "was not available within 0.001 s" in failed.stderr
+    assert left_running(cluster.root) == []
 
 
 def test_a_cluster_that_can_not_start_fails_with_its_log(cluster: Local) -> None:

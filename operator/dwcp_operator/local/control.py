@@ -238,7 +238,9 @@ def wait_available(
         if supervisor.poll() is not None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
+    supervisor.terminate()  # `down` cannot find a supervisor that is still starting
     down(layout)
+    supervisor.wait()
     raise StartFailedError(_with_logs(layout, _too_slow(timeout_s), supervisor=True))
 
 
