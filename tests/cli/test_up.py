@@ -24,6 +24,9 @@ from click.testing import CliRunner
 from cli.test_demo import left_running
 from dwcp.wire.records import SignedGenesis
 from dwcp_cli.group import dwcp
+from dwcp_operator.local import control
+from dwcp_operator.local.errors import StartFailedError
+from dwcp_operator.local.layout import open_layout, prepare
 from dwcp_operator.local.ports import is_free
 from replica.ports import free_port
 
@@ -335,15 +338,23 @@ def test_a_start_that_times_out_leaves_nothing_running(cluster: Local) -> None:
     assert left_running(cluster.root) == []
 
 
-def test_a_cluster_that_can_not_start_fails_with_its_log(cluster: Local) -> None:
+def test_a_cluster_that_can_not_start_fails_with_its_log(
+    cluster: Local, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster.start()
     cluster.here("down")
     for i in (1, 2):
         (cluster.root / "members" / f"quickstart-{i}" / "identity.key").unlink()
-    failed = cluster.dwcp("up", "--detach", "--timeout", "15s")
-    assert failed.returncode == 1
-    assert "was not available within 15 s" in failed.stderr
-    assert "quickstart-1 stopped (exit code 78)" in failed.stderr
-    assert re.search(r"\d s left.*not ready: .*quickstart-1, quickstart-2", failed.stderr)
-    assert "lost-identity" in failed.stderr
+    # The steps of `dwcp up --detach`, but the timeout starts after the members have failed.
+    layout, lock = prepare(cluster.root, open_layout(cluster.root)[2])
+    supervisor = control.start_detached(layout, lock, allow_strategies=False)
+    lock.release()
+    cluster.wait("two members fail", lambda: cluster.log().count("(exit code 78)") >= 2)
+    monkeypatch.setattr(control, "PROGRESS_S", 0)
+    progress: list[str] = []
+    with pytest.raises(StartFailedError, match="was not available within 1 s") as failed:
+        control.wait_available(layout, supervisor, 1, progress.append)
+    assert "quickstart-1 stopped (exit code 78)" in str(failed.value)
+    assert "lost-identity" in str(failed.value)
+    assert re.search(r"\d s left.*not ready: .*quickstart-1, quickstart-2", progress[-1])
     assert set(cluster.pids().values()) == {None}, "what was started is stopped"
