@@ -132,6 +132,11 @@ def test_locked_requirements_carry_hashes_and_no_address() -> None:
         assert text.count("--hash=sha256:") >= len(pins), name
 
 
+def test_child_processes_do_not_import_from_the_current_directory() -> None:
+    unsafe = re.compile(r'sys\.executable(?!,\s+"-P")')
+    assert not [path for path in MODULES if unsafe.search(path.read_text())], "add -P"
+
+
 def test_optimised_python_is_refused() -> None:
     """Asserts are invariants that stay on: `python -O` would drop them."""
     found = subprocess.run(

@@ -42,7 +42,7 @@ class Local:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.command = [sys.executable, "-c", "from dwcp_cli import main; main()"]
+        self.command = [sys.executable, "-P", "-c", "from dwcp_cli import main; main()"]
 
     def dwcp(self, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -174,6 +174,7 @@ def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_pa
         except OSError:
             return False
 
+    (tmp_path / "msgspec.py").write_text("raise SystemExit('imported from the current directory')")
     cluster.root = tmp_path / ".dwcp"
     up = [*cluster.command, "up", "--detach", "--gateway", str(port)]
     out = subprocess.check_output(up, cwd=tmp_path, text=True, timeout=90)
