@@ -66,6 +66,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert not third.exists()
         index = said.split("--lose-above ")[1].strip()
         dwcp("recover", "--data", new, "--to", third, "--lose-above", index)
+        assert (tmp_path / "third.dwcpbackup").stat().st_mode & 0o777 == 0o600
         dwcp("down", "--data", new)
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
         assert "restore" in dwcp("get", "--data", third, "after")

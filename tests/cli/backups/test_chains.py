@@ -52,6 +52,11 @@ def history(tmp_path_factory: pytest.TempPathFactory) -> History:
             broken = shutil.copytree(good, cluster.root / "broken")
             max(broken.glob("*Z.dwcpbackup")).write_bytes(b"")
             cluster.repaired = await cluster.create(broken, *options, "--keep", 1)
+            unreadable = shutil.copytree(good, cluster.root / "unreadable")
+            newest = max(unreadable.glob("*Z.dwcpbackup"))
+            newest.unlink()
+            newest.mkdir()  # even root cannot read this
+            cluster.after_read_error = await cluster.create(unreadable, *options)
             shared = shutil.copytree(good, cluster.root / "shared")
             for _ in range(2):
                 await cluster.create(shared, "--series", "weekly", "--keep", 1)
@@ -81,6 +86,7 @@ def test_chains_hold_the_writes_of_all_epochs_encrypted(history: History) -> Non
     found = rows("verify", good, *history.options)
     assert [row["revision"] for row in found] == [1 + history.written] * 2
     assert not any(b"k001" in path.read_bytes() for path in good.iterdir())
+    assert {path.stat().st_mode & 0o777 for path in good.iterdir()} == {0o600}
 
 
 def test_a_point_in_time_has_all_earlier_writes_and_no_later_one(
@@ -93,6 +99,7 @@ def test_a_point_in_time_has_all_earlier_writes_and_no_later_one(
         out = tmp_path / str(stamp_ms)
         run("export", tmp_path, *history.options, *at(stamp_ms), "--to", out)
         data, earlier = out.read_bytes(), {key for key in times if times[key] <= stamp_ms}
+        assert out.stat().st_mode & 0o777 == 0o600
         assert imported(data).revision == 1 + len(earlier)
         assert not any(b"\xc4\x04" + key in data for key in times.keys() - earlier)
 
@@ -115,6 +122,13 @@ def test_a_chain_that_cannot_continue_is_followed_by_a_full_backup(history: Hist
     assert "so it is kept" in history.repaired["warning"]
     assert len(list(history.root.glob("broken/*Z.dwcpbackup"))) == 2
     run("verify", history.repaired["file"], *history.options)
+
+
+def test_an_unreadable_chain_is_followed_by_a_full_backup(history: History) -> None:
+    taken = history.after_read_error
+    assert "Is a directory" in taken["warning"]
+    assert taken["file"].endswith("Z.dwcpbackup")
+    run("verify", taken["file"], *history.options)
 
 
 @in_loop
