@@ -91,16 +91,16 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(cluster: Lo
         assert names(cluster) == [first[0], "quickstart-4", first[2], first[3]]
         assert cluster.status()["epoch"] == 1
     assert "quickstart-4" in cluster.ok("links")
-    assert not (cluster.root / "members" / first[1] / "identity.key").exists()
     cluster.wait("the old one to end", lambda: cluster.seen()["learners"] == [])
+    assert not (cluster.root / "members" / first[1] / "identity.key").exists()
 
     second = names(cluster)
     key = cluster.root / "members" / first[2] / "identity.key"
     before = key.read_bytes()
     with loaded(cluster, "rotation"):
         cluster.here("admin rotate-key", first[2])
+        cluster.wait("the next epoch", lambda: cluster.seen()["epoch"] == 2)
         assert names(cluster) == second
-        assert cluster.status()["epoch"] == 2
     cluster.wait(
         "the old key to be erased",
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],

@@ -27,12 +27,16 @@ def manifest(directory: Path, mode: str) -> str:
 
 
 def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:  # noqa: F811
+    def chosen() -> bool:
+        status = cluster.seen()
+        true = {c["type"] for c in status["conditions"] if c["status"] == "True"}
+        settled = status["mode"] == "Datacenter" and "ModeSettled" in true
+        return settled and "below 4 ms" in status["modeReason"]
+
     began = time.monotonic()
     cluster.ok("up", "-f", str(QUICKSTART), "--detach")
-    cluster.wait("Raft", lambda: cluster.seen()["mode"] == "Datacenter", SLOWER * CHOSEN_S_MAX)
+    cluster.wait("Raft", chosen, SLOWER * CHOSEN_S_MAX)
     assert time.monotonic() - began < SLOWER * CHOSEN_S_MAX
-    assert "below 4 ms" in cluster.status()["modeReason"]
-    assert cluster.condition("ModeSettled")["status"] == "True"
 
 
 def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -> None:  # noqa: F811

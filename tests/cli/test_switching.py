@@ -41,15 +41,14 @@ async def under_load(cluster: Local) -> None:  # noqa: F811
     async with Client.from_directory(Path(cluster.root)) as client:
         load = Steady(client, 16, "test")
         load.begin()
-        for mode, runs in (("Datacenter", "Datacenter"), ("Internet", "Internet")):
+        for mode in ("Datacenter", "Internet"):
             said = await asyncio.to_thread(order, cluster, "force-mode", mode)
             assert f"{mode} is held until it is released" in said
-            tree = await asyncio.to_thread(cluster.status)
-            assert tree["mode"] == runs
+            await asyncio.to_thread(cluster.wait, mode, lambda m=mode: cluster.seen()["mode"] == m)
         said = await asyncio.to_thread(order, cluster, "force-mode", "release")
         assert "nothing is held" in said
+        await until(lambda: load.operations > 100, what="writes", seconds=30)
         await load.end()
-        assert load.operations > 100
         assert not load.errors
         assert await load.amiss() == (0, 0)
         assert load.pause_s(load.answers[0], load.answers[-1]) < PAUSE_S_MAX

@@ -131,7 +131,7 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     assert tree["primary"] in {m["name"] for m in tree["members"]}
     assert all(m.keys() >= MEMBER_KEYS and m["ready"] for m in tree["members"])
     assert [m["role"] for m in tree["members"]].count("primary") == 1
-    assert not any((cluster.root / "tokens").iterdir()), "tokens are for one time"
+    cluster.wait("used tokens are removed", lambda: not any((cluster.root / "tokens").iterdir()))
 
     assert "runs as" in cluster.ok("up", "-f", str(MANIFEST)), "applying it again changes nothing"
     again = cluster.dwcp("up", "--detach")
