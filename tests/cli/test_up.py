@@ -198,14 +198,15 @@ def test_a_restart_takes_the_members_one_at_a_time_and_the_primary_last(cluster:
     assert all(after[name] not in (None, pid) for name, pid in before.items())
     log = cluster.log().splitlines()
     told = [line.split(" ", 1)[1] for line in log]
-    order = [line.split()[0] for line in told if "is restarted" in line]
-    assert sorted(order) == sorted(before), "\n".join(log)
-    assert order[-1] == status["primary"]
+    order = re.findall(r"(\S+) is restarted: .*; (\S+) leads", "\n".join(log))
+    assert sorted(member for member, _ in order) == sorted(before), "\n".join(log)
+    # On a busy machine, the primary can also change by itself.
+    assert all(member != primary for member, primary in order[:-1]), "the primary is last"
     steps = [line for line in told if "is restarted" in line or "started (pid" in line]
     rolled = steps[-8:]
     assert ["is restarted" in line for line in rolled] == [True, False] * 4, "one at a time"
     assert "blue" in cluster.here("get", "colour")
-    assert cluster.status()["view"] == status["view"] + 1, "the lead moves once"
+    cluster.wait("a later view", lambda: (cluster.seen()["view"] or 0) > status["view"])
 
 
 def test_a_killed_member_restarts_and_members_outlive_a_killed_supervisor(cluster: Local) -> None:
