@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -112,9 +111,10 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(cluster: Lo
 def test_a_member_that_lost_its_volume_comes_back_as_another(cluster: Local) -> None:
     first = names(cluster)
     cluster.ok("put", "k", "v")
-    pid = cluster.pids()[first[0]]
-    shutil.rmtree(cluster.root / "members" / first[0])
-    psutil.Process(pid).kill()
+    process = psutil.Process(cluster.pids()[first[0]])
+    process.suspend()  # it may still be writing
+    (cluster.root / "members" / first[0]).rename(cluster.root / "lost")
+    process.kill()
     cluster.wait("another member", lambda: [*cluster.pids()] == ["quickstart-4", *first[1:]], 60)
     cluster.wait("all ready", lambda: cluster.condition("Degraded")["status"] == "False")
     assert "v" in cluster.ok("get", "k").split()
