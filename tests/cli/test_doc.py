@@ -26,6 +26,7 @@ class Sessions:
     """A local cluster, and two directories from which people work."""
 
     name = "notes"
+    via: tuple[str, ...] = ()
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -44,7 +45,7 @@ class Sessions:
 
     def doc(self, person: str, action: str, *more: str, code: int = 0) -> str:
         place = ("--data", str(self.people[person]))
-        return self.run("doc", action, self.name, *more, *place, code=code)
+        return self.run("doc", action, self.name, *more, *self.via, *place, code=code)
 
     def body(self, person: str, *more: str) -> str:
         view = json.loads(self.doc(person, "get", *more))
@@ -87,7 +88,7 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
     near = [word for name in left for word in ("--via", name)]
     far = [word for name in right for word in ("--via", name)]
     assert sessions.doc("ann", "edit", "--append", "body=Together.", *near).strip() == "safe"
-    assert sessions.body("bob", *far) == "Together."
+    sessions.eventually("the others have it", lambda: sessions.body("bob", *far) == "Together.")
 
     apart = dict.fromkeys(left, right) | dict.fromkeys(right, left)
     sessions.cuts.write_text(json.dumps(apart))
@@ -115,7 +116,11 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
         assert body.count(f" b{number}") >= 1
 
 
-def test_offline_edits_conflicts_and_mistakes(sessions: Sessions) -> None:
+def test_offline_edits_conflicts_and_mistakes(
+    sessions: Sessions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A safe edit is on two members. The other two may not have it yet.
+    monkeypatch.setattr(sessions, "via", ("--via", "quickstart-0", "--via", "quickstart-1"))
     sessions.name = "plan"
     assert sessions.doc("ann", "edit", "--set", 'title="one"').strip() == "safe"
     sessions.doc("bob", "get")
