@@ -6,19 +6,20 @@ import asyncio
 import json
 import random
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from client.loopback import Loopback
+from client.loopback import Loopback, LoopbackMember
 from client.test_processes import cluster, dwcp
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.operation_queue import Limits
+from dwcp.wire.envelope import Reply
 from dwcp_cli import bench
 from dwcp_cli.bench import Latencies, Load
 from replica.harness import Processes
-from replica.waiting import until
 
 
 def test_percentiles_are_right_within_one_hundredth() -> None:
@@ -55,6 +56,10 @@ def test_what_fails_late_is_an_error_all_the_same(monkeypatch: pytest.MonkeyPatc
     """Nothing is answered after the start: no operation, and an error for each client."""
     monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)
 
+    def last_reply(node: LoopbackMember, reply: Reply) -> Reply:
+        node.deaf = True
+        return reply
+
     async def run() -> None:
         async with Loopback(time.time_ns() // 1_000_000) as loopback:
             members = loopback.members
@@ -62,11 +67,9 @@ def test_what_fails_late_is_an_error_all_the_same(monkeypatch: pytest.MonkeyPatc
             async with Client.connect(members.genesis, members.client, limits=limits) as client:
                 await client.put("warm", "up")
                 load = Load("write", 4, 8, 0.1, 0.0, 5, serializable=False)
-                running = asyncio.create_task(load.run(client))
-                await until(lambda: load.latencies.count, what="the first answer")
                 for node in loopback.nodes:
-                    node.deaf = True
-                await running
+                    node.alter = partial(last_reply, node)
+                await load.run(client)
             assert load.report(0.1)["errors"] == 4
 
     asyncio.run(run())
@@ -92,7 +95,7 @@ def test_a_cluster_that_is_down_is_no_figure(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_command(tmp_path: Path) -> None:
     async def scenario(_: Processes, directory: Path) -> None:
         code, out, _ = await dwcp(
-            directory, "bench", "mixed", "--clients", "16", "--seconds", "1", "-o", "json"
+            directory, "bench", "mixed", "--clients=16", "--warmup=0", "--seconds=2", "-o", "json"
         )
         found = json.loads(out)
         assert (code, found["errors"]) == (0, 0)
