@@ -25,6 +25,13 @@ pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30
 
 
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stall of one second must not cancel a cut-over, or send a read back to etcd."""
+    monkeypatch.setattr("dwcp_cli.migrate.proxy.PAUSE_S", WAIT_S)
+    monkeypatch.setattr("dwcp_cli.migrate.reads.WAIT_S", WAIT_S)
+
+
 @asynccontextmanager
 async def proxied(place: Path) -> AsyncIterator[tuple[Proxy, Both]]:
     async with both(place) as found:
