@@ -146,10 +146,11 @@ def test_a_right_that_is_taken_away_and_gateways_that_are_no_longer_asked_for(
     patch(access=[{"client": "web", "read": ["web/"]}])
 
     def still() -> str:
-        found = user(cluster, "web/a", "2")
+        found = user(cluster, "web/b", "2")  # succeeds until the change is applied
         return "" if found == "PERMISSION_DENIED" else f"the right to be gone: {found}"
 
     sandbox.wait_until(still, 30)
+    assert user(cluster, "web/a", "2") == "PERMISSION_DENIED"
     assert user(cluster, "web/a") == "1"
     secret = sandbox.get("secret", "guarded-gateway-tls", cluster.where)
     assert b"BEGIN CERTIFICATE" in base64.b64decode(secret["data"]["tls.crt"])
