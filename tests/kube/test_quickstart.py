@@ -118,9 +118,13 @@ def test_a_killed_primary_is_replaced_and_comes_back(cluster: Cluster) -> None:
     assert took_s <= VIEW_S_MAX, f"a new view after {took_s:.1f} s"
     cluster.put("colour", "green")
     assert cluster.get("colour") == "green"
+
+    def missing() -> str:
+        container = cluster.pods()[primary]["status"]["containerStatuses"][0]
+        return "" if container["restartCount"] >= 1 else f"a restart of {primary}"
+
+    cluster.sandbox.wait_until(missing, 60)
     cluster.wait_all_ready()
-    pod = cluster.pods()[primary]
-    assert pod["status"]["containerStatuses"][0]["restartCount"] >= 1
     cluster.sandbox.wait_until(lambda: told(cluster, "ViewChanged", "MemberRestarted"), 30)
 
 
