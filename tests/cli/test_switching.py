@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 PAUSE_S_MAX = 5.0
 """Far above what is measured (docs/reference/switching.md): a machine that tests may be busy."""
-HUNG_PAUSE_S_MAX = 2.0
-"""Half a second to a second is measured."""
+HUNG_PAUSE_S_MAX = 4.5
+"""Up to a second is usual. A client that waits for the hung member pauses for at least 5 s."""
 
 
 def test_a_mode_is_forced_and_released_under_load(cluster: Local) -> None:  # noqa: F811
