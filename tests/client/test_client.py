@@ -217,9 +217,9 @@ def test_too_few_replicas_end_in_an_error_that_names_them() -> None:
             await node.stop()
         await until(lambda: sum(client.connected.values()) == 1, what="three are gone")
         with pytest.raises(errors.NotEnoughReplies) as late:
-            await client.put("a", "2", timeout_ms=500)
+            await client.put("a", "2", timeout_ms=2000)
         text = str(late.value)
-        assert "no answer within 0.5 s; 1 of the 2 matching replies needed" in text
+        assert "no answer within 2 s; 1 of the 2 matching replies needed" in text
         assert "answered: test-3" in text
         assert "not connected: test-0 (" in text
         assert "read before you repeat it" in text

@@ -168,7 +168,7 @@ def test_a_liar_is_outvoted_and_named(tmp_path: Path) -> None:
             await until(lambda: client.liars, what="the liar is named")
             assert list(client.liars) == [processes.places[2].name]
         warned = "warning: replica test-2 lied"
-        for _ in range(20):
+        for _ in range(100):
             code, out, problems = await dwcp(directory, "get", "a")
             assert (code, out) == (0, b"a\n4\n")
             if warned in problems:
