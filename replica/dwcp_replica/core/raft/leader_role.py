@@ -230,7 +230,7 @@ def append_for(
     if key not in shared or len(shared[key].entries) != len(entries):
         shared[key] = append(core, progress, entries, news, beat=0)
     if entries:
-        progress.sent(entries[-1].header.index)
+        progress.sent(entries[-1].header.index, sum(len(entry.body) for entry in entries))
     return shared[key]
 
 
@@ -318,6 +318,7 @@ def beat(core: Core) -> None:
     raft.transfer_told = False
     every = certificates(core)
     for member, progress in raft.progress.items():
+        progress.resent_bytes = 0
         talks = min(progress.sent_ms, raft.answered_ms.get(member, 0)) > since_ms
         if talks and not raft.reads and not progress.paused:
             continue

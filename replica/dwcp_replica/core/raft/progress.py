@@ -13,6 +13,8 @@ from typing import Final
 
 UNANSWERED_MAX: Final = 64
 """The maximum number of unanswered entries for one follower."""
+RESENT_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A follower that was sent this much again waits for the next heartbeat."""
 
 
 @dataclass(slots=True)
@@ -29,6 +31,8 @@ class Progress:
     - `prepared` and `final`: the follower's own indexes.
     - `beat`: the last heartbeat that it answered.
     - `sent_ms`: when it was last sent entries or certificates.
+    - `sent_upto`: the highest index that it was ever sent.
+    - `resent_bytes`: the size of the entries that it was sent again since the last heartbeat.
     """
 
     next: int
@@ -41,6 +45,8 @@ class Progress:
     final: int = 0
     beat: int = 0
     sent_ms: float = -math.inf
+    sent_upto: int = 0
+    resent_bytes: int = 0
 
     @property
     def upto(self) -> int:
@@ -51,8 +57,12 @@ class Progress:
             return self.match + UNANSWERED_MAX
         return self.next - 1 + (UNANSWERED_MAX if self.due else 0)
 
-    def sent(self, upto: int) -> None:
+    def sent(self, upto: int, size_bytes: int = 0) -> None:
         """Note that entries up to `upto` were sent."""
+        if self.next <= self.sent_upto:
+            self.resent_bytes += size_bytes
+            self.paused |= self.resent_bytes >= RESENT_BYTES_MAX
+        self.sent_upto = max(self.sent_upto, upto)
         if self.probing:
             self.due = False
         else:

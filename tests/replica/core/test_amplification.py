@@ -1,0 +1,27 @@
+"""Small messages must not make a member read or send a lot."""
+
+from __future__ import annotations
+
+from dwcp.wire.peer import Append, Appended
+from replica.core.conversation import Conversation
+
+MIB = 1024 * 1024
+LIAR = 3
+
+
+def test_a_follower_cannot_ask_for_the_same_entries_without_end() -> None:
+    talk = Conversation(protocol="raft")
+    talk.crash(LIAR)
+    for _ in range(4):
+        talk.submit(0, "key", "v" * (MIB // 2))
+        talk.deliver()
+    for _ in range(2):  # heartbeats renew the limit
+        for number in range(100):
+            lie = Appended(
+                0, 1, number % 2, rejected=True, hint_term=1, prepared=0, final=0, beat=0
+            )
+            talk.receive(0, LIAR, lie)
+        sent = [message for _, _, message in talk.step() if isinstance(message, Append)]
+        sent_bytes = sum(len(entry.body) for message in sent for entry in message.entries)
+        assert 4 * MIB < sent_bytes < 16 * MIB
+        talk.wait(100)
