@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dwcp.wire.peer import Append, Appended
+from dwcp.wire.switch import AdminSwitch
+from dwcp_replica.core.epochs.epoch_switch import ORDERS_MAX
 from replica.core.conversation import Conversation
 
 MIB = 1024 * 1024
@@ -25,3 +27,14 @@ def test_a_follower_cannot_ask_for_the_same_entries_without_end() -> None:
         sent_bytes = sum(len(entry.body) for message in sent for entry in message.entries)
         assert 4 * MIB < sent_bytes < 16 * MIB
         talk.wait(100)
+
+
+def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
+    talk = Conversation()
+    absent = [talk.join() for _ in range(ORDERS_MAX + 2)]
+    for other in absent[1:]:
+        talk.order([0, 1, absent[0], other])
+    for _ in range(4):
+        talk.deliver_once()
+    forwarded = sum(isinstance(message, AdminSwitch) for _, _, message in talk.inbox)
+    assert forwarded == 0

@@ -157,8 +157,11 @@ def on_order(core: Core, sender: int, message: AdminSwitch) -> None:
         core.refuse(sender, message, reason)
         return
     core.ending.orders.append(message)
+    # A dropped order looks new when it comes back, so members would forward it forever. Once orders
+    # are dropped, those from other members wait for the next heartbeat.
+    if sender == core.me or len(core.ending.orders) <= ORDERS_MAX:
+        core.broadcast(message)
     del core.ending.orders[:-ORDERS_MAX]
-    core.broadcast(message)
 
 
 def requested(core: Core) -> RequestedSwitch | None:
