@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import cProfile
+
+import pytest
+
 from dwcp.wire.peer import Append, Appended
+from dwcp.wire.state import FetchState
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.core.epochs.epoch_switch import ORDERS_MAX
+from dwcp_replica.core.trie import LEAF_RECORDS_MAX
 from replica.core.conversation import Conversation
+from replica.core.stateful import Stateful
 
 MIB = 1024 * 1024
 LIAR = 3
@@ -38,3 +45,19 @@ def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
         talk.deliver_once()
     forwarded = sum(isinstance(message, AdminSwitch) for _, _, message in talk.inbox)
     assert forwarded == 0
+
+
+@pytest.mark.parametrize("by", ["key", "place"])
+def test_a_request_for_state_reads_a_long_value_only_a_few_times(by: str) -> None:
+    talk = Stateful()
+    talk.open()
+    talk.put(0, 1, bytes(MIB))
+    state, index = talk.checkpoints[0], talk.replicas[0].stable_index
+    records = dict(talk.stores[0].records())
+    assert len(records) <= LEAF_RECORDS_MAX, "the root is the only leaf"
+    key = max(records, key=lambda key: len(records[key]))
+    places, keys = ((), (key,) * 128) if by == "key" else ((b"",) * 128, ())
+    with cProfile.Profile() as profile:
+        talk.receive(0, LIAR, FetchState(index, bytes(32), places, keys))
+    calls = {entry.code: entry.callcount for entry in profile.getstats()}
+    assert calls[state.shown_value.__code__] <= (1 if by == "key" else 16 * len(records))
