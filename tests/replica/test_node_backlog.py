@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from pathlib import Path
 
 import msgspec
 
+from dwcp.wire.epochs import FetchValue
 from dwcp.wire.peer import (
     Bodies,
     Certificate,
@@ -130,3 +132,16 @@ def test_a_flood_of_false_signatures_is_paid_for_by_its_sender(tmp_path: Path) -
     client's envelope. A liar with 100 Mbit/s keeps the gate full for ever.
     """
     _starve(tmp_path / "m-0")
+
+
+@in_loop
+async def test_few_requests_for_the_next_record_reach_the_engine(tmp_path: Path) -> None:
+    replica = running(tmp_path / "m-0")
+    try:
+        began_s = time.monotonic()
+        for sender in (1, 2):
+            await taken_in(replica, sender, FetchValue(0, bytes(32)), 200)
+        passed = len(replica.engine.inbox)
+        assert 2 <= passed <= 2 + 10 * (time.monotonic() - began_s)
+    finally:
+        await replica.close()

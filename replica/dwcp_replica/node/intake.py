@@ -6,10 +6,12 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from functools import partial
+from typing import Final
 
 import msgspec
 
 from dwcp.wire.envelope import Envelope, decode_body
+from dwcp.wire.epochs import FetchValue
 from dwcp.wire.peer import Forward, PeerMessage
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -18,6 +20,9 @@ from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
 from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
 from dwcp_replica.store import Store
+
+FETCH_VALUE_EVERY_S: Final = 0.1
+"""The answer contains a quorum of SEALs. An honest member asks again with each heartbeat."""
 
 
 class Intake:
@@ -41,6 +46,7 @@ class Intake:
         self._store = store
         self._metrics = metrics
         self._throttle = Throttle()
+        self._fetch_value_s: dict[int, float] = {}
         self.enter(record)
 
     def enter(self, record: EpochRecord) -> None:
@@ -88,6 +94,12 @@ class Intake:
             if not message.envelopes:
                 self._inbox.drop(*held)
                 return
+        elif isinstance(message, FetchValue):
+            now_s = time.monotonic()
+            if now_s < self._fetch_value_s.get(sender, now_s):
+                self._inbox.drop(*held)
+                return
+            self._fetch_value_s[sender] = now_s + FETCH_VALUE_EVERY_S
         self._inbox.put(Received(sender, message), held)
 
     def _is_fresh(self, envelope: Envelope) -> bool:
