@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -21,17 +22,21 @@ from dwcp.documents.doc import Doc
 from dwcp.documents.documents import Documents
 from dwcp.wire.documents import Receipt
 from dwcp.wire.gossip import (
+    CLAIMS_MAX,
     Claim,
     Denied,
     ImageAsk,
     ImagePart,
     Open,
+    Receipts,
     Taken,
     decode_client_gossip,
+    decode_frame,
     decode_replica_gossip,
     encode_gossip,
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.net import throttle
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.node.signatures import SignatureGate
 from replica.mutations import mutated
@@ -163,3 +168,28 @@ async def test_a_client_that_hears_mutated_frames_of_members(kind: str) -> None:
     documents.exchanges.add(2)
     documents._on_message(2, FULL)
     assert doc.view() == NOTES.view()
+
+
+@in_loop
+async def test_a_member_cannot_claim_signatures_without_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one claim uses up the share
+    monkeypatch.setattr(throttle, "SHARE", 1e-9)
+    with ThreadPoolExecutor(1) as threads:
+        member, _ = member_at(tmp_path / "documents.db", threads)
+        tasks = [asyncio.create_task(part()) for part in member.parts()]
+        await member.submit(OPERATIONS)
+        answers = []
+        for peer in (1, 2):
+            member.connected(peer)
+            for _ in range(10):
+                member.receive(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
+            await until(lambda: not member.budget.bytes, what="an empty queue")
+            frames = iter(partial(member.say, peer), None)
+            answers.append(sum(isinstance(decode_frame(frame), Receipts) for frame in frames))
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        member.close()
+    assert answers == [1, 1]

@@ -46,11 +46,18 @@ class Throttle:
     ) -> float:
         """The seconds to wait before this message of a member is taken; usually 0."""
         cost_s = self._cost_s[member] = MESSAGE_S + size_bytes * BYTE_S
-        used_s, then_s = self._used_s.get(member, (0.0, now_s))
-        used_s = 0.0 if is_fetching else max(0.0, used_s - SHARE * (now_s - then_s)) + cost_s
-        self._used_s[member] = used_s, now_s
+        if is_fetching:
+            self._used_s.pop(member, None)
+        over_s = 0.0 if is_fetching else self.charge(member, cost_s, now_s)
         refused_s = self._until_s.get(member, now_s) - now_s
-        return min(PAUSE_S_MAX, max(0.0, refused_s, (used_s - BURST_S) / SHARE))
+        return min(PAUSE_S_MAX, max(refused_s, over_s))
+
+    def charge(self, member: int, cost_s: float, now_s: float) -> float:
+        """Count processor time. Returns the seconds until the member is within its share again."""
+        used_s, then_s = self._used_s.get(member, (0.0, now_s))
+        used_s = max(0.0, used_s - SHARE * (now_s - then_s)) + cost_s
+        self._used_s[member] = used_s, now_s
+        return max(0.0, (used_s - BURST_S) / SHARE)
 
     def is_forger(self, member: int, now_s: float) -> bool:
         """True when it sent a false signature lately: each message is judged before the next."""

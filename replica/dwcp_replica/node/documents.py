@@ -49,11 +49,13 @@ from dwcp.wire.documents import (
 from dwcp.wire.gossip import (
     Claim,
     ClientGossip,
+    Digests,
     GossipMessage,
     ImageAsk,
     Open,
     Receipts,
     Taken,
+    Versions,
 )
 from dwcp.wire.operations import DocumentRequest, PutRequest
 from dwcp.wire.records import EpochRecord, scope_of
@@ -64,6 +66,7 @@ from dwcp_replica.core.budget import Budget
 from dwcp_replica.durable import DiskFailure, ForeignDirectory
 from dwcp_replica.gossip import Gossip
 from dwcp_replica.gossip.core import CLIENTS
+from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.node.quotas import Quotas
 from dwcp_replica.node.receipt_waiters import ReceiptWaiters
 from dwcp_replica.node.signatures import SignatureGate
@@ -135,6 +138,7 @@ class MemberDocuments:
         self._work: deque[tuple[Link, GossipMessage, int]] = deque()
         self._worked = asyncio.Event()
         self.budget = Budget(1)
+        self._throttle = Throttle()
         self._controls: Counter[Link] = Counter()
         self._unsaved: deque[tuple[str, Operation]] = deque()
         self._pending: set[bytes] = set()
@@ -382,8 +386,8 @@ class MemberDocuments:
         if not isinstance(message, SyncMessage):
             self._controls[link] -= 1
             match message:
-                case Claim():
-                    self._receipt_waiters.answer(link, message)
+                case Claim() | Digests() | Versions():
+                    self._answer(link, message, size_bytes)
                 case Receipts(receipts):
                     self._receipt_waiters.hand_over(link, receipts)
                 case _:
@@ -397,6 +401,21 @@ class MemberDocuments:
             piece = SyncMessage(message.document, message.summary if is_last else None, part)
             self._hear(link, piece, size_bytes if is_last else 0)
             await asyncio.sleep(0)
+
+    def _answer(self, member: Link, message: Claim | Digests | Versions, size_bytes: int) -> None:
+        """Answer a small request that can cost much, unless its sender has used up its share.
+
+        Dropping is safe: clients repeat their claims, and members their rounds.
+        """
+        if self._throttle.charge(member, 0.0, time.monotonic()):
+            self._metrics.gossip_dropped.inc()
+            return
+        began_s = time.thread_time()
+        if isinstance(message, Claim):
+            self._receipt_waiters.answer(member, message)
+        else:
+            self.gossip.receive(member, message, size_bytes, _now_ms())
+        self._throttle.charge(member, time.thread_time() - began_s, time.monotonic())
 
     def _hear(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
         self._keep(self.gossip.receive(link, message, size_bytes, _now_ms()))
