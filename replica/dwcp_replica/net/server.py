@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp.wire.documents import SyncMessage
 from dwcp.wire.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.links import LinkMessage
 from dwcp.wire.peer import MAX_FRAME_BYTES
@@ -204,12 +205,14 @@ class PeerServer:
             return self._pause(member, len(frame))
         waiting = self._deliver(member, message, len(frame))
         if waiting is None and (isinstance(message, _ASIDE) or self._roster.is_over(member)):
-            return self._pause(member, len(frame))
+            return self._pause(member, len(frame), is_sync=isinstance(message, SyncMessage))
         return waiting
 
-    def _pause(self, member: int, size_bytes: int) -> Awaitable[None] | None:
+    def _pause(
+        self, member: int, size_bytes: int, *, is_sync: bool = False
+    ) -> Awaitable[None] | None:
         """Limit the frames that never reach the engine. Its intake limits the others."""
-        pause_s = self._throttle.pause_s(member, size_bytes, time.monotonic())
+        pause_s = self._throttle.pause_s(member, size_bytes, time.monotonic(), is_sync=is_sync)
         if not pause_s:
             return None
         self._counters.read_paused()

@@ -22,6 +22,11 @@ FACTOR: Final = 3
 MESSAGE_S: Final = 0.0002
 BYTE_S: Final = 1e-8
 """About what it takes to read, decode and handle a message."""
+SYNC_S: Final = 0.00002
+"""About what it takes to read and queue a document's SyncMessage.
+
+Honest members send a whole window of them at once, and their votes wait behind it.
+"""
 PAUSE_S_MAX: Final = 1.0
 FORGER_S: Final = 5.0
 """For how long after a false signature a member is a forger."""
@@ -42,10 +47,16 @@ class Throttle:
         """What each member has cost beyond its share, and when that was computed."""
 
     def pause_s(
-        self, member: int, size_bytes: int, now_s: float, *, is_fetching: bool = False
+        self,
+        member: int,
+        size_bytes: int,
+        now_s: float,
+        *,
+        is_fetching: bool = False,
+        is_sync: bool = False,
     ) -> float:
         """The seconds to wait before this message of a member is taken; usually 0."""
-        cost_s = self._cost_s[member] = MESSAGE_S + size_bytes * BYTE_S
+        cost_s = self._cost_s[member] = (SYNC_S if is_sync else MESSAGE_S) + size_bytes * BYTE_S
         if is_fetching:
             self._used_s.pop(member, None)
         over_s = 0.0 if is_fetching else self.charge(member, cost_s, now_s)

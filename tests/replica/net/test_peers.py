@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.documents import SyncMessage
 from dwcp.wire.links import Ping
 from dwcp.wire.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
@@ -389,5 +390,19 @@ def test_a_hello_made_for_another_member_is_refused(pair: Pair) -> None:
             await ws.receive(timeout=5)
             assert ws.close_code == 1008
             assert listener.seen.refused == {"hello-signature": 1}
+
+    asyncio.run(run())
+
+
+def test_votes_do_not_wait_behind_a_burst_of_documents(pair: Pair) -> None:
+    frame = msgspec.msgpack.encode(SyncMessage("notes", None, ()))
+
+    async def run() -> None:
+        async with pair.listener() as listener, Dialing(pair.client) as dialer:
+            for total in (4000, 8000):  # the dialer's queue holds 4,096 frames
+                for _ in range(4000):
+                    dialer.dialer.send_frame(0, frame)
+                await until(lambda total=total: len(listener.received) == total, what="all frames")
+            assert listener.seen.pauses == 0
 
     asyncio.run(run())
