@@ -40,7 +40,7 @@ MIB = 1024 * 1024
 
 @dataclass(frozen=True)
 class Sample:
-    """What the replicas took after so many operations; bytes, the largest and the smallest."""
+    """The replicas' largest and smallest sizes in bytes, after a number of operations."""
 
     operations: int
     seconds: float
@@ -64,7 +64,7 @@ def extremes(values: Sequence[int]) -> tuple[int, int]:
 
 
 class Writers:
-    """Tasks that write until so many operations are answered."""
+    """Write from several tasks until the given number of operations is answered."""
 
     def __init__(self, client: Client, operations: int) -> None:
         self.client = client

@@ -115,7 +115,7 @@ async def restart(processes: Processes, place: Place) -> float:
 
 
 async def measure(processes: Processes, keys: int) -> list[tuple[str, str]]:
-    """What was seen, by name."""
+    """The results, by name."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
         parameters = Parameters(checkpoint_interval=100, request_timeout_ms=10_000)

@@ -195,7 +195,7 @@ async def prepare(api: KubeApi, clusters: int) -> None:
 
 @contextmanager
 def process(*words: str, ready: bool = False) -> Iterator[None]:
-    """A process of ours while the block runs: it says "up" when it is ready, or is a quiet one."""
+    """Run a process during the block. Unless it is quiet, it prints "up" when it is ready."""
     streams = {"stdout": subprocess.PIPE} if ready else {"stderr": subprocess.DEVNULL}
     started = subprocess.Popen(words, **streams)
     try:

@@ -242,7 +242,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
 
 
 async def available(api: KubeApi) -> int:
-    """Clusters whose members all vote and of which every status says so."""
+    """Clusters whose status reports that all members vote."""
     try:
         found = await api.list(CLUSTER, None)
     except ApiError:

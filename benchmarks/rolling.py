@@ -109,7 +109,7 @@ async def _restart(data: Path, updates: int) -> Written:
 
 
 def _crashes(data: Path) -> list[str]:
-    """What the supervisor says of members that ended with anything but exit code 0."""
+    """The supervisor's reports of members that exited with a nonzero code."""
     lines = (data / "supervisor.log").read_text().splitlines()
     return [line for line in lines if " stopped (" in line and "(exit code 0)" not in line]
 

@@ -49,7 +49,7 @@ COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 
 @dataclass
 class Part:
-    """Pauses in ms, and what the clients found amiss."""
+    """Pauses in ms, and the problems that the clients found."""
 
     what: str
     pauses_ms: list[float]
@@ -124,7 +124,7 @@ async def kills(data: Path, count: int) -> Part:
             leader = await leading(data)
             began_s = time.monotonic()
             os.kill(leader["pid"], signal.SIGKILL)
-            await asyncio.sleep(0.2)  # what was on its way is answered: now there is a pause
+            await asyncio.sleep(0.2)  # requests in flight are answered, so the pause starts now
             await answers_again(load, began_s)
             pauses.append(load.pause_s(began_s, time.monotonic()) * 1000)
             print(f"killed {leader['name']}: {pauses[-1]:.0f} ms", flush=True)

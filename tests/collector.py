@@ -23,7 +23,7 @@ class Collector(ThreadingHTTPServer):
         self.answering.set()
 
     def wait(self, name: str, parent: bytes, count: int = 1) -> list[Span]:
-        """Wait until a span has at least so many children with this name."""
+        """Wait until a span has at least the given number of children with this name."""
 
         def found() -> list[Span]:
             return [s for s in self.spans if (s.name, s.parent_span_id) == (name, parent)]

@@ -73,7 +73,7 @@ def rewrite(request: pytest.FixtureRequest) -> bool:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """In CI a skip is a failure, whoever skips."""
+    """In CI, every skip is a failure."""
     report = yield
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
         report.outcome = "failed"
@@ -94,7 +94,7 @@ def conformance() -> Path:
 
 @pytest.fixture(scope="session")
 def peer() -> Callable[[str], Path]:
-    """Builds one of tests/peers; where that can not be, its tests say so."""
+    """Builds one of tests/peers. If that is impossible, its tests report why."""
 
     def build(module: str) -> Path:
         try:

@@ -27,7 +27,7 @@ class FaultHandler(logging.Handler):
 
 
 def faults_in(directory: Path) -> Iterator[str]:
-    """What the logs of replica processes below this directory say of errors nobody expected."""
+    """Unexpected errors in the logs of replica processes below this directory."""
     for log in sorted(directory.rglob("*.log")):
         for line in log.read_text(errors="replace").splitlines():
             if said := _fault(line):

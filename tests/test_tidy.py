@@ -1,4 +1,4 @@
-"""Habits that are tests: sizes, contracts, names, and what must never be in a commit."""
+"""Checks the project's conventions: sizes, import contracts, names, and forbidden content."""
 
 from __future__ import annotations
 

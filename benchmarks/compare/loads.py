@@ -29,7 +29,7 @@ SIZES: Final = ("--key-size", "16", "--val-size", str(VALUE_BYTES))
 
 @dataclass
 class Figure:
-    """One load. Milliseconds; seconds of processor time; None for what is not told."""
+    """The result of one load, in milliseconds and CPU seconds. None means not reported."""
 
     system: str
     load: str
@@ -50,7 +50,7 @@ class Figure:
 
 @dataclass
 class Ran:
-    """What a loading program said."""
+    """The output of a load generator."""
 
     operations: float
     ops_per_second: float
@@ -61,7 +61,7 @@ class Ran:
 
 
 async def measured(system: System, load: str, clients: int, work: Any) -> Figure:
-    """Run a load and hold what it did against what the servers used meanwhile."""
+    """Run a load, and measure the servers' resource usage during it."""
     cpu, fsyncs = system.cpu_s(), system.fsyncs()
     mine = children_cpu_s()
     ran = await work
@@ -76,7 +76,7 @@ async def measured(system: System, load: str, clients: int, work: Any) -> Figure
 
 
 def children_cpu_s() -> float:
-    """Of this process and of all programs that it ran to their end."""
+    """The CPU time of this process and of its finished child processes."""
     import resource
 
     found = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
@@ -100,7 +100,7 @@ async def program(*command: str | Path, seconds: float) -> str:
 
 
 async def dwcp(directory: Path, clients: int, seconds: float, *more: str) -> Ran:
-    """`dwcp bench write`; its client folds what waits into envelopes unless told not to."""
+    """`dwcp bench write`. By default, its client batches pending operations into envelopes."""
     text = await program(
         sys.executable, "-c", "from dwcp_cli import main; main()", "bench", "write",
         "--clients", str(clients), "--value-bytes", str(VALUE_BYTES), "--seconds", str(seconds),
@@ -136,7 +136,7 @@ ETCD: Final = {
     "serializable reads": ["range", "compared", "--consistency", "s"],
     "software transactional memory": ["stm", "--keys", str(KEYS), "--val-size", str(VALUE_BYTES)],
 }
-"""What etcd's `benchmark` is asked to do; all take --total."""
+"""The workloads of etcd's `benchmark`; all take --total."""
 OPERATIONS_MIN: Final = 100
 """With fewer there is no 99th percentile."""
 WATCHERS: Final = 100
@@ -157,7 +157,7 @@ async def etcd(
 
 
 async def watched(endpoint: str, watchers: int, seconds: float) -> Ran:
-    """One client's puts, each waiting for the one before, with so many watchers of its prefix."""
+    """Sequential puts from one client, with the given number of watchers on its prefix."""
     kind = ["watch-latency", "--put-rate", "100000", "--put-total", str(WATCHED_PUTS)]
     streams = ["--streams", str(watchers // 10), "--watchers-per-stream", "10"]
     text = await _benchmark([endpoint], 10, [*kind, *streams], seconds)
@@ -175,7 +175,7 @@ async def _benchmark(
 
 
 def _ran(text: str, total: int, together: int) -> Ran:
-    """What the program's first summary says."""
+    """Parse the program's first summary."""
     rate = float(_one(r"Requests/sec:\s+(\S+)", text)) * together
     errors = sum(int(n) for n in re.findall(r"^\s+\[(\d+)\]\s", text, re.MULTILINE))
     p50, p99 = (float(_one(rf"{p}% in ([\d.e-]+)", text)) * 1000 for p in (50, 99))

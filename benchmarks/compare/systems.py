@@ -27,7 +27,7 @@ _CLOCK_HZ: Final = os.sysconf("SC_CLK_TCK")
 
 @dataclass
 class System:
-    """What runs: `pids` of its servers; `metrics` are pages on which fsyncs are counted."""
+    """A running system: the `pids` of its servers, and the `metrics` pages that count fsyncs."""
 
     name: str
     about: str
@@ -40,7 +40,7 @@ class System:
         return sum(cpu_s(pid) for pid in self.pids)
 
     def fsyncs(self) -> int | None:
-        """How often its servers have waited for the disk; None when they do not tell."""
+        """The servers' fsync count, or None if they do not report it."""
         if not self.metrics:
             return None
         total = 0.0
@@ -54,7 +54,7 @@ class System:
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a process that lives."""
+    """User and system time of a running process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _CLOCK_HZ
 
@@ -250,7 +250,7 @@ def _configure(path: Path, peers: str) -> None:
 
 
 async def eventually(url: str, holds: object) -> None:
-    """Until a page says what it should."""
+    """Wait until a page has the expected content."""
     assert callable(holds)
     async with asyncio.timeout(READY_S):
         while True:

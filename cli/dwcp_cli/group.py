@@ -82,7 +82,7 @@ class LazyGroup(click.Group):
         return [name for name, lazy in COMMANDS.items() if find_spec(lazy.module) is not None]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Load one command; None when there is none of that name."""
+        """Load one command. Return None if the name is unknown."""
         if cmd_name not in self.list_commands(ctx):
             return None
         lazy = COMMANDS[cmd_name]

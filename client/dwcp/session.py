@@ -140,7 +140,7 @@ class SessionCore:
         return checker.current[record.primary(view if epoch == record.epoch else 1)]
 
     def learn(self, certified: Sequence[CertifiedRecord], now_ms: int) -> str | None:
-        """Follow epochs; why a record does not hold. What is under way goes to all again."""
+        """Follow epochs, or return why a record is invalid. Pending requests are resent to all."""
         before = self.checker.epoch
         fault = self.checker.learn(certified)
         if self.checker.epoch > before:
@@ -313,7 +313,7 @@ class SessionCore:
             self.envelopes += 1
             self._pacer.sent(now_ms)
             self._send_new(self._session, self._sequence, self._acked, operations, groups, now_ms)
-        # a read that is to be ordered after all may be the first thing that needs a session
+        # a read that falls back to the log may be the first request that needs a session
         self._wanted_ms = now_ms if self.wants_session(now_ms) else None
         out, self._out = self._out, Output()
         return out

@@ -76,7 +76,7 @@ class Platform(Protocol):
 
     @property
     def joining(self) -> tuple[str, ...]:
-        """Replicas that are to become members."""
+        """Replicas that will become members."""
 
     async def read(self) -> bool:
         """Read everything; False when the resource is gone. Raises UnreadableError."""

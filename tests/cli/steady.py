@@ -1,4 +1,4 @@
-"""Clients that write one after the other, and afterwards know what was lost or repeated.
+"""Clients that write sequentially, and then check for lost or repeated writes.
 
 Each client puts to a key of its own and waits for the answer, so that the key's version at the end
 is the number of puts that were executed: fewer than were answered is a loss, more than were sent a

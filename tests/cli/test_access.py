@@ -61,7 +61,7 @@ async def attempt(local: Local, key: str) -> str:
 
 
 async def give_everything(local: Local) -> None:
-    """As somebody who may does it beside the manifest."""
+    """An authorized user makes the change without the manifest."""
     async with client_of(local, "default") as client:
         web = Ed25519Signer.load(local.root / "clients/web.key").public_key
         assert isinstance(await client.access(web), Access)

@@ -1,4 +1,4 @@
-"""`dwcp demo`, as `make demo` runs it, and what it does when its cluster can not start."""
+"""`dwcp demo`, as `make demo` runs it, and what it does when its cluster cannot start."""
 
 from __future__ import annotations
 

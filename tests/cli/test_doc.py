@@ -98,7 +98,7 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
         assert sessions.doc("ann", "edit", "--append", f"body= a{turn}", *near).strip() == "safe"
         assert sessions.doc("bob", "edit", "--append", f"body= b{turn}", *far).strip() == "safe"
         turn += 1
-    # what was said while the links were being cut may have come through; the last words not
+    # edits made while the links were being cut may have arrived, but not the last ones
     assert f"b{turn - 1}" not in sessions.body("ann", *near)
     assert f"a{turn - 1}" not in sessions.body("bob", *far)
 

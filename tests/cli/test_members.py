@@ -35,7 +35,7 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
 
 
 class Load:
-    """Writers that count up under keys of their own; what was acknowledged must stay."""
+    """Writers that each count up under their own key. Acknowledged writes must survive."""
 
     def __init__(self, root: Path, prefix: str) -> None:
         self.prefix = prefix
@@ -54,7 +54,7 @@ class Load:
             await asyncio.sleep(REST_S)
 
     async def check(self) -> None:
-        """A new client finds what was acknowledged last, written once and no more."""
+        """A new client reads the last acknowledged value, which was written exactly once."""
         async with Client.from_directory(self.root) as client:
             for n, count in enumerate(self.counts):
                 found = await client.get(f"{self.prefix}{n}")

@@ -40,7 +40,7 @@ class LoopbackMember:
         self.store = Store(self.genesis)
         self.deaf = False
         self.loses = 0
-        """So many answers are lost on their way to the client."""
+        """The number of answers to drop on their way to the client."""
         self.asked = 0
         self.alter: Callable[[Reply], Reply] | None = None
         metrics = ReplicaMetrics()
@@ -184,7 +184,7 @@ class Loopback:
             await node.stop()
 
     def lose_next_answer(self) -> None:
-        """What is executed next reaches no client."""
+        """The next result reaches no client."""
         for node in self.nodes:
             node.loses = 1
 

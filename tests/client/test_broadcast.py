@@ -1,4 +1,4 @@
-"""Many watches share few verified streams: each hears what it would alone. Counts, never times."""
+"""Watches share verified streams, and each gets the same events as it would alone."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def test_who_may_not_read_everything_between_still_watches_its_own(
 
 
 class Listener:
-    """A subscriber that keeps what it is told."""
+    """A subscriber that records everything it receives."""
 
     is_full = False
 

@@ -87,7 +87,7 @@ def test_put_get_range_delete() -> None:
 
 
 def test_a_member_is_found_where_its_name_has_moved(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The name of a Pod that is made anew: its old address is of no use for a moment longer."""
+    """The name of a recreated Pod briefly resolves to its old, dead address."""
     resolve, place, asked = socket.getaddrinfo, ["127.0.0.9"], []
 
     def look_up(host: object, *rest: Any, **options: Any) -> object:

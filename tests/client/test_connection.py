@@ -215,7 +215,7 @@ def test_a_replica_that_reads_nothing_does_not_fill_the_memory() -> None:
 
 
 def test_it_ends_when_it_is_cancelled_at_the_moment_of_a_fault() -> None:
-    """A TaskGroup forgets the cancellation then, and a client that closes would wait for ever."""
+    """A TaskGroup forgets the cancellation then, and a client that closes would wait forever."""
 
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)

@@ -1,4 +1,4 @@
-"""The bounds of what waits in a client."""
+"""The limits of a client's operation queue."""
 
 from __future__ import annotations
 

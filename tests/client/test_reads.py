@@ -33,7 +33,7 @@ NEW = results(RangeResponse((KeyValue(b"k", 2, 3, 2, b"new"),), count=1))
 
 
 class Asking:
-    """One client whose members say what the test says."""
+    """One client with scripted members."""
 
     def __init__(self, n: int = 4, *, fast: bool = True, limits: Limits | None = None) -> None:
         self.members = Members(n, fast_reads=fast)

@@ -18,7 +18,7 @@ ROUND_TRIP_MS = 40
 
 
 def ask(world: World, count: int) -> list[int]:
-    """So many callers ask, one after the other; the shell polls after each."""
+    """Submit requests one after the other, and poll after each."""
     tickets = []
     for number in range(count):
         tickets.append(world.submit(put(number)))

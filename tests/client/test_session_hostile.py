@@ -28,7 +28,7 @@ def put(number: int) -> PutRequest:
 
 
 def check_discipline(world: World) -> None:
-    """What must hold of all envelopes a client ever sent."""
+    """Invariants for all envelopes that a client has sent."""
     by_place: dict[tuple[int, int], bytes] = {}
     seen: Counter[bytes] = Counter()
     sequences: dict[int, list[int]] = {}

@@ -92,7 +92,7 @@ class Watching:
     def tell(
         self, member: int, pull: Pull, value: bytes = b"v", record: CertifiedRecord | None = None
     ) -> list[Delivery]:
-        """Have a member answer; what is delivered then."""
+        """Let a member answer, and return the delivered events."""
         self.core.received(member, self.page(member, pull, value, record))
         return self.delivered()
 
@@ -159,7 +159,7 @@ def test_more_members_need_more_voices() -> None:
 
 
 def test_fewer_members_need_fewer_voices_at_once() -> None:
-    """What was short of a voice is delivered when the record that asks for less is known."""
+    """An event that lacks one vote is delivered once a record with a lower threshold arrives."""
     world = Watching()
     genesis = world.members.genesis.members
     world.enter((*genesis, *map(world.stranger, (4, 5, 6))))
@@ -171,7 +171,7 @@ def test_fewer_members_need_fewer_voices_at_once() -> None:
 
 
 def test_a_hurried_watch_is_answered_across_an_epoch() -> None:
-    """Who was asked how far the history is may answer in an epoch that is not known yet."""
+    """A member that is asked for its revision may answer in an epoch that is not known yet."""
     world = Watching()
     world.pulls()
     world.core.hurry(world.watch)
@@ -185,7 +185,7 @@ def test_a_hurried_watch_is_answered_across_an_epoch() -> None:
 
 
 def changed(key: bytes, *, compacted: bool = False, before: bytes = b"old") -> WatchEvent:
-    """Revision 2 changes a key; what was before is shown until that is compacted."""
+    """Revision 2 changes a key. Its previous value is shown until it is compacted."""
     previous = None if compacted else KeyValue(key, 1, 1, 1, before)
     return WatchEvent("PUT", KeyValue(key, 1, 2, 2, b"new"), previous)
 

@@ -103,7 +103,7 @@ class World:
         return self.core.submit(operations)
 
     def poll(self) -> list[tuple[int, Envelope]]:
-        """Step the client; what it sends now."""
+        """Step the client, and return the messages that it sends."""
         self.core.tick(self.now_ms)
         if self.core.wants_session(self.now_ms):
             self._nonces += 1

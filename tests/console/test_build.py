@@ -1,4 +1,4 @@
-"""The page in the Python package is what its sources give."""
+"""The page in the Python package matches a build of its sources."""
 
 from __future__ import annotations
 

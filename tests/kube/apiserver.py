@@ -144,7 +144,7 @@ class ApiServer:
 
 
 def now(ahead_s: int = 0) -> str:
-    """The time as the API server writes it, so many seconds ahead."""
+    """A time the given number of seconds from now, in the API server's format."""
     return (datetime.now(UTC) + timedelta(seconds=ahead_s)).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 

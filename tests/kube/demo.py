@@ -3,7 +3,7 @@
     sudo env PYTHONPATH=tests .venv/bin/python -m kube.demo          # or: make kube-demo
     sudo env PYTHONPATH=tests .venv/bin/python -m kube.demo down     # or: make kube-down
 
-The cluster stays up to be looked at.
+The cluster stays up so that you can inspect it.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class Exit:
     log: Path | None
 
     def fault(self) -> str | None:
-        """What is wrong with this exit; None for one that was asked for.
+        """The problem with this exit, or None if the exit was requested.
 
         Only tests and the kubelet send SIGKILL. The kubelet does so when a member has not
         stopped by the deadline, or when it used too much memory.

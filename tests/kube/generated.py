@@ -1,4 +1,4 @@
-"""Resources from the definition's own schema: what it allows, nearly allows, and does not."""
+"""Generates valid, nearly valid and invalid resources from the CRD's schema."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """A client in a pod that writes one key after the other until it is told to stop.
 
-What is counted: writes that were acknowledged and can not be read back, and the longest time
-between two acknowledgements. The program is started in the pod's container by its process, not by
-`kubectl exec`: so it goes on while the API server is away.
+It counts acknowledged writes that cannot be read back, and measures the longest time between two
+acknowledgements. The program enters the pod's container directly, without `kubectl exec`, so it
+keeps running while the API server is down.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ asyncio.run(main())
 
 @dataclass(frozen=True)
 class Written:
-    """What came of it."""
+    """The result."""
 
     writes: int
     lost: int

@@ -43,7 +43,7 @@ _CONTEXT = (
 
 @cache
 def image_tag() -> str:
-    """Names the image by what it is made from, so that a changed one is never taken for it."""
+    """Name the image after its inputs, so that a stale image is never used."""
     digest = hashlib.sha256()
     for path in sorted(_files()):
         digest.update(f"{path.relative_to(ROOT)}\0".encode())
@@ -174,7 +174,7 @@ class Cluster:
         self.sandbox.wait_until(self.lacking, timeout_s)
 
     def lacking(self) -> str:
-        """What is missing until every member votes in one view without lag."""
+        """Wait condition: every member votes in the same view, without lag."""
         status = self.status()
         members = status.get("members", [])
         n = len(members)
@@ -195,7 +195,7 @@ class Cluster:
     # --- a client ------------------------------------------------------------------------------
 
     def start_client(self, tag: str) -> None:
-        """A pod that mounts the client's Secret and waits to be told what to do."""
+        """A pod that mounts the client's Secret and waits for commands."""
         self.sandbox.apply(client_pod(self.namespace, self.name, tag))
         words = (f"pod/{self.name}-app", "--for=condition=Ready", self.where)
         self.sandbox.wait(*words, timeout_s=60)
@@ -228,7 +228,7 @@ class Cluster:
         self.sandbox.wait_until(missing, timeout_s)
 
     def lead_changed(self, view: int) -> str:
-        """What is missing until the status shows a later view than `view` with a primary."""
+        """Wait condition: the status shows a view after `view`, with a primary."""
         status = self.status()
         if (status.get("view") or 0) > view and status.get("primary"):
             return ""

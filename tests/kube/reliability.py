@@ -1,7 +1,7 @@
-"""docs/reference/reliability.md, written by the tests: what each thing that went wrong has cost.
+"""Writes docs/reference/reliability.md from test results: the cost of each fault.
 
-`note` keeps a figure; with DWCP_RELIABILITY=write in the environment the table is written anew at
-the session's end from what this run has seen and, for tests that did not run, what it said before.
+`note` records a figure. With DWCP_RELIABILITY=write in the environment, the table is rewritten
+at the end of the run. Tests that did not run keep their previous figures.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _rows: dict[str, Row] = {}
 
 
 def note(what: str, written: Written | None = None, besides: str = "") -> None:
-    """Keep what a test has seen."""
+    """Record a test's result."""
     if written is None:
         _rows[what] = Row(what, "-", "-", "-", besides)
     else:
@@ -56,7 +56,7 @@ def render(page: str, rows: dict[str, Row]) -> str:
 
 
 def write() -> None:
-    """Write the page anew with what this run has seen."""
+    """Rewrite the page with the results of this run."""
     PAGE.write_text(render(PAGE.read_text(), _rows))
 
 

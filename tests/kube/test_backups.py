@@ -52,7 +52,7 @@ def last_of(sandbox: Sandbox, namespace: str, name: str) -> dict[str, Any]:
 def test_a_backup_under_load_begins_another_cluster(
     make: Make, sandbox: Sandbox, namespace: str, image: str
 ) -> None:
-    """What was acknowledged before the backup began is in the cluster that begins from it."""
+    """A restored cluster contains every write that was acknowledged before the backup started."""
     source = make("source")
     claim(sandbox, namespace)
     source.wait_all_ready()

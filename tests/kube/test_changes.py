@@ -58,7 +58,7 @@ def story(cluster: Cluster) -> list[tuple[str, str]]:
 
 
 def rolled(events: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """Members whose roll was told, in that order, and who led then."""
+    """The members whose update was reported, in order, and the leader at the time."""
     words = [note.split() for reason, note in events if reason == "MemberRolled"]
     return [(note[0], note[-2]) for note in words]
 

@@ -64,7 +64,7 @@ def test_a_cluster_that_does_not_do_is_refused_before_it_is_sent(
 
 
 def may(sandbox: Sandbox, *words: str) -> bool:
-    """kubectl says no by its exit code; that it can say yes is asked beside."""
+    """kubectl reports a denial by its exit code. An allowed request is checked too."""
     try:
         sandbox.kubectl("auth", "can-i", "--quiet", *words, ACCOUNT)
     except CommandError:

@@ -20,7 +20,7 @@ KINDS = (
 
 
 def left(sandbox: Sandbox, namespace: str, name: str) -> dict[str, list[str]]:
-    """What there is of a cluster, by kind; a client's own pod is the user's."""
+    """A cluster's objects, by kind. A client's pod belongs to the user."""
     found: dict[str, list[str]] = {}
     items: list[dict[str, Any]] = sandbox.get(",".join(KINDS), f"--namespace={namespace}")["items"]
     for item in items:
@@ -71,7 +71,7 @@ def test_retained_volumes_are_adopted_with_their_data(
 
 
 def remaining(sandbox: Sandbox, namespace: str, kept: dict[str, list[str]]) -> dict[str, list[str]]:
-    """What is left although it should not, or not left although it should."""
+    """Objects that were wrongly kept or wrongly deleted."""
     found = left(sandbox, namespace, "keep")
     return {} if found == kept else found
 

@@ -90,7 +90,7 @@ def grow(cluster: Cluster, mib: int) -> None:
 
 
 def lacking(cluster: Cluster, mib: int) -> str:
-    """What is missing until all claims hold so much; the disks' driver works meanwhile."""
+    """Wait condition: all claims have this size. Also runs the disks' driver."""
     disks.grow(cluster.sandbox)
     for claim in cluster.sandbox.get("pvc", cluster.where)["items"]:
         holds = claim["status"]["capacity"]["storage"]
@@ -101,7 +101,7 @@ def lacking(cluster: Cluster, mib: int) -> str:
 
 
 def processes(cluster: Cluster) -> dict[str, tuple[str, int]]:
-    """Of each member its Pod's UID and how often its container was started again."""
+    """Each member's Pod UID and restart count."""
     return {
         name: (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"])
         for name, pod in cluster.pods().items()

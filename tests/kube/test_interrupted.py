@@ -38,7 +38,7 @@ def named(count: int) -> list[str]:
 
 
 def joining(cluster: Cluster, count: int) -> str:
-    """What is missing until so many are written down as those that are to join."""
+    """Wait condition: the given number of replicas is recorded as joining."""
     membership = cluster.status().get("membership") or {}
     now = membership.get("joining") or []
     return "" if len(now) == count else f"{count} that join, not {now}"
@@ -121,7 +121,7 @@ def test_a_pod_that_does_not_end_holds_nobody_up(cluster: Cluster, sandbox: Sand
 
 
 def left(cluster: Cluster, stuck: str) -> str:
-    """What is missing until four are members, vote, and only the stuck Pod is left besides."""
+    """Wait condition: four members vote, and the only other Pod is the stuck one."""
     status, pods = cluster.status(), set(cluster.pods())
     if status["membership"]["names"] != named(4) or status.get("ready") != "4/4":
         return f"four members that vote, not {status.get('ready')}"

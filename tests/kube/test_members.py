@@ -82,7 +82,7 @@ def test_a_lost_member_is_replaced_under_another_name(cluster: Cluster, sandbox:
     assert load.result.lost == 0
     reliability.note("volume lost, member replaced, under load", load.result, f"{seconds:.0f} s")
     names = {c["metadata"]["name"] for c in sandbox.get("pvc", cluster.where)["items"]}
-    assert claim not in names  # and never made anew
+    assert claim not in names  # and never recreated
     assert "MembersOrdered" in cluster.events()
 
 

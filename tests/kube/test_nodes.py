@@ -1,4 +1,4 @@
-"""A node that is gone for good, and a volume that is gone with it."""
+"""Permanent loss of a node and its volume."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def busy(sandbox: Sandbox, cluster: Cluster) -> set[str]:
 
 
 def lacking(cluster: Cluster, names: list[str]) -> str:
-    """What is missing until exactly these are members and vote."""
+    """Wait condition: exactly these replicas are members and vote."""
     status = cluster.status()
     now = status["membership"]["names"]
     if now != names:

@@ -1,4 +1,4 @@
-"""The operator killed, doubled, without its API server: it goes on, and touches no pod."""
+"""The operator survives a kill, a second instance and an API outage, and touches no pod."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def holder(sandbox: Sandbox) -> str:
 
 
 def delete_and_wait(cluster: Cluster, member: str) -> None:
-    """The operator works when it makes a deleted pod anew."""
+    """Check that the operator works: it must recreate a deleted pod."""
     uid = cluster.pods()[member]["metadata"]["uid"]
     cluster.sandbox.kubectl("delete", "pod", member, cluster.where, timeout_s=60)
 

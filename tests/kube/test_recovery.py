@@ -1,4 +1,4 @@
-"""A quorum lost for good: one audited way to begin anew from what the survivors can prove."""
+"""Recovery after a permanent loss of quorum, from the state that the survivors can prove."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the API server refuses, with the sentence that says what to write instead."""
+"""Resources that the API server refuses, with messages that explain the fix."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def generated(count: int) -> list[dict[str, Any]]:
 def test_what_the_api_server_takes_the_operator_understands(
     sandbox: Sandbox, namespace: str, tell: Callable[[str], None]
 ) -> None:
-    """Rules, schema and models say the same: what one lets through, the other does not refuse."""
+    """The rules, the schema and the models accept the same resources."""
     resources = generated(500)
     words = ("create", "--dry-run=server", "--validate=ignore", "-ojson", "-f=-", f"-n={namespace}")
     done = subprocess.run(
@@ -120,7 +120,7 @@ def test_what_the_api_server_takes_the_operator_understands(
             subject_of(raw)
         except UnreadableError as error:
             unread[json.dumps(raw["spec"])] = str(error)
-    # The members' numbers cost more than a rule may: the operator says what is wrong with them.
+    # Checking the members' numbers is too costly for a CRD rule, so the operator does it.
     others = {spec: why for spec, why in unread.items() if "spec.bootstrap.adopt" not in why}
     assert not others
     tell(

@@ -60,7 +60,7 @@ def test_another_storage_class_replaces_every_member_under_load(
 
 
 def lacking(cluster: Cluster) -> str:
-    """What is missing until all are new and vote; who led came last, and so their order varies."""
+    """Wait condition: all members are new and vote. Their order varies: the leader goes last."""
     status = cluster.status()
     names = set(status["membership"]["names"])
     if names != {f"moved-{i}" for i in (4, 5, 6, 7)}:

@@ -111,7 +111,7 @@ def start_web(cluster: Cluster, image: str) -> None:
 
 
 def put_as_web(cluster: Cluster, key: str) -> str:
-    """What came of a write."""
+    """The outcome of a write."""
     words = ("exec", "web", cluster.where, "--", "dwcp", "put", key, "v", "--data", "/etc/dwcp")
     try:
         return cluster.sandbox.kubectl(*words).strip()

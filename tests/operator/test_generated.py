@@ -62,7 +62,7 @@ GENESIS = b"g" * 32
 
 
 class World:
-    """What the planner's steps do, in the fewest words; it asserts what must never be."""
+    """A minimal model of the planner's steps, which asserts the invariants."""
 
     def __init__(self, wanted: Desired) -> None:
         self.wanted = wanted

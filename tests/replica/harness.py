@@ -1,4 +1,4 @@
-"""Real replicas on loopback, and someone who plays the operator and the client for them.
+"""Real replicas on loopback, with a harness that acts as their operator and client.
 
 `Operator` goes the way of the real one: it collects identities, makes the genesis, has it signed
 and hands it out complete. `Processes` starts each replica as a process of its own; `Tasks` runs
@@ -335,7 +335,7 @@ class Operator:
         return genesis
 
     async def invite(self, place: Place, genesis: SignedGenesis, records: RecordChain) -> Member:
-        """Invite a waiting replica into a cluster that runs; how its member is to be named."""
+        """Invite a waiting replica into a running cluster, and return its description."""
         await self._http.eventually(lambda: self._http.is_up(place), what=place.name)
         shown = await self.identity(place)
         anchor = sign_anchor(records.genesis, records.current, self.admin)
@@ -497,7 +497,7 @@ class Processes:
     def run(
         self, place: Place, *more: str, options: Sequence[str] = (), **environment: str
     ) -> tuple[int, str]:
-        """Run one that ends by itself; its exit code and what it said."""
+        """Run a replica until it exits. Return its exit code and output."""
         program, *arguments = place.arguments()
         done = subprocess.run(
             [program, *options, *arguments, *more],
@@ -586,7 +586,7 @@ class Tasks:
         return await self.ended(place)
 
     async def ended(self, place: Place) -> int:
-        """Wait for the end of one; raises what it failed with."""
+        """Wait for a replica to stop, and raise its error if it failed."""
         self.running.pop(place.name)
         return await self._tasks.pop(place.name)
 

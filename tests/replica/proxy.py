@@ -1,4 +1,4 @@
-"""Links of any length and width between processes: the kernel here can not delay packets itself."""
+"""Links with any delay and bandwidth between processes, without support from the kernel."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Distance:
 class Proxies:
     """One proxy before the peer port of each place; all share one distance, but for `own` ones.
 
-    Who has its own is so far away that it hears everybody later; a round trip to it is one way.
+    A member with its own delay gets all messages later. The delay applies in one direction.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Proxies:
     async def _carry(
         self, source: asyncio.StreamReader, target: asyncio.StreamWriter, distance: Distance
     ) -> None:
-        """Bring bytes over in order, each as late as the distance says."""
+        """Forward bytes in order, with the link's delay."""
         loop = asyncio.get_running_loop()
         due: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(1024)
 

@@ -47,7 +47,7 @@ def replay(seed: int) -> str:
 
 
 def failures(seeds: Iterator[int]) -> Iterator[tuple[int, str]]:
-    """Live these seeds; those that broke a promise, with what they broke."""
+    """Run these seeds. Return those that violated an invariant, with the violation."""
     for seed in seeds:
         result = attempt(scenario_of(seed))
         if isinstance(result, str):

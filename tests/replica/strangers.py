@@ -1,4 +1,4 @@
-"""What takes bytes from strangers, other than the engine: each with frames that it would take.
+"""Code outside the engine that parses untrusted bytes, each with valid sample frames.
 
 Replicas take envelopes, hellos and the genesis; clients take answers; the operator takes what
 members show. A frame that was changed must be refused, counted, and change nothing.
@@ -97,7 +97,7 @@ def targets(path: Path) -> list[Target]:
 
 
 def taken_or_not(decode: Callable[[bytes], Any], judge: Callable[[Any], str]) -> Callable[..., str]:
-    """Decode, then judge; what does not decode is undecodable, and nothing else may be raised."""
+    """Decode, then check. Invalid input counts as undecodable; no other error may be raised."""
 
     def take(frame: bytes) -> str:
         try:
@@ -175,7 +175,7 @@ class Requests:
 
 
 class SignedBodies:
-    """A client that signs what it likes: whatever two stores make of it, they agree."""
+    """A client signs arbitrary requests. Two stores must agree on the results."""
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis

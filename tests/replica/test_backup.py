@@ -257,7 +257,7 @@ async def test_another_backup_than_the_genesis_names_is_not_taken(
 
         await http.eventually(told, what="why the backup is not taken")
         (tmp_path / "right").write_bytes(taken[1])
-        (tmp_path / "right").replace(source)  # it is looked at again
+        (tmp_path / "right").replace(source)  # it is checked again
         await http.all_ready(cluster.places)
 
 

@@ -109,7 +109,7 @@ def only_genuine(found: Document, extra: tuple[Operation, ...] = ()) -> bool:
 @pytest.mark.parametrize("kind", sorted(FROM_CLIENTS))
 @in_loop
 async def test_a_member_that_hears_mutated_frames_of_clients(tmp_path: Path, kind: str) -> None:
-    """It goes on, believes nothing that was not signed, and still serves who speaks well."""
+    """It keeps running, trusts nothing unsigned, and still serves well-behaved peers."""
     with ThreadPoolExecutor(1) as threads:
         member, gate = member_at(tmp_path / "documents.db", threads)
         tasks = [asyncio.create_task(part()) for part in (*member.parts(), gate.run)]

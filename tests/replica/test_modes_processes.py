@@ -49,7 +49,7 @@ async def settled(http: Http, places: list[Place], mode: str) -> dict[str, Any]:
 
 
 class Load:
-    """Somebody who writes one key after the other, and counts what was acknowledged."""
+    """A client that writes keys sequentially, and counts the acknowledged writes."""
 
     def __init__(self, client: Client) -> None:
         self.acknowledged = 0

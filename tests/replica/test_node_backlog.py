@@ -1,4 +1,4 @@
-"""What waits for a replica's engine is bounded in bytes, and one member's flood is its own."""
+"""The engine's backlog has a limit in bytes, and a flood affects only its sender."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_a_flood_delays_nobody_else() -> None:
 def test_a_flood_of_false_signatures_is_paid_for_by_its_sender(tmp_path: Path) -> None:
     """The gate is one queue for all: answers that nobody asked for, with 4096 false signatures each
     (a tenth of a second of two threads for 0.8 MB), stand before every honest vote and every
-    client's envelope. A liar with 100 Mbit/s keeps the gate full for ever.
+    client's envelope. A liar with 100 Mbit/s keeps the gate full forever.
     """
     _starve(tmp_path / "m-0")
 

@@ -1,4 +1,4 @@
-"""Clients of running replicas come and go: who is revoked is refused by all, in every way in."""
+"""Adding and revoking clients at run time. Every replica refuses a revoked client everywhere."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
 async def test_nothing_is_sent_before_it_is_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The primary's disk stands still: no backup may see what it proposes meanwhile."""
+    """The primary's disk stalls. No backup may see its proposals in the meantime."""
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
         primary = cluster.places[0]

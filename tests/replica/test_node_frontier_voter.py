@@ -1,4 +1,4 @@
-"""Since when edits have been here: what a member may vote to forget, also after a restart."""
+"""The age of edits decides which ones a member may vote to delete, also after a restart."""
 
 from __future__ import annotations
 

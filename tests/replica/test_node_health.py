@@ -15,7 +15,7 @@ STATUS = Status(epoch=0, view=1, active=True, last=1, prepared=1, final=1, stabl
 
 
 def standing(*, requests: int = 0) -> Standing:
-    """Of a backup whose primary is cut off from it, so that requests wait."""
+    """The state of a backup that is cut off from its primary, so that requests wait."""
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.deliver()

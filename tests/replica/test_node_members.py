@@ -46,7 +46,7 @@ async def is_removed(http: Http, place: Place) -> bool:
 async def swap(
     cluster: Tasks, client: RawClient, before: Sequence[Place], members: Sequence[Member]
 ) -> int:
-    """Bring the order for these members to those before, who stay but for the first few."""
+    """Send the order for these members to the current ones. All but the first few stay."""
     epoch = client.records.current.epoch + 1
     order = cluster.operator.order(client.records, members)
     await cluster.operator.post(before, "orders", order)
@@ -92,7 +92,7 @@ async def test_a_member_is_replaced_and_the_old_one_says_so(tmp_path: Path) -> N
 
 @in_loop
 async def test_who_asks_for_nothing_learns_of_new_members_when_old_ones_go(tmp_path: Path) -> None:
-    """Else all that it knows could be replaced, one after the other, and it would find nobody."""
+    """Otherwise all members that it knows could be replaced one by one, leaving it no contact."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         async with Client.connect(cluster.genesis.record, cluster.client) as idle:

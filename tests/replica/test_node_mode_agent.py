@@ -1,4 +1,4 @@
-"""Running members measure, report through the log and decide alike; what is news, what is not."""
+"""Running members measure links, report changes through the log, and reach the same decision."""
 
 from __future__ import annotations
 

@@ -263,7 +263,7 @@ async def test_a_full_disk_recovers_without_a_restart(cluster: Processes) -> Non
         client = await _bootstrap(http, cluster)
         place = cluster.places[1]
         pid = (await http.status(place))["pid"]
-        # its files may grow no further: the kernel says EFBIG, which is one kind of full
+        # a file size limit causes EFBIG, which counts as a full disk
         size = _segment(place).stat().st_size
         unlimited = resource.RLIM_INFINITY
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (size, unlimited))

@@ -1,4 +1,4 @@
-"""Signatures are looked at before the core asks, in order, and the core then need not compute."""
+"""Signatures are checked in order before the core needs them, so the core never computes one."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _pre_prepare(count: int) -> PrePrepare:
 
 
 class CountingVerifier(Ed25519Verifier):
-    """Counts what the memory could not answer."""
+    """Counts cache misses."""
 
     computed = 0
 

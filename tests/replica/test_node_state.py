@@ -1,4 +1,4 @@
-"""Real replicas: their logs are cut, and who is left behind or has lost its state fetches it."""
+"""Real replicas compact their logs. One that lags or has lost its state fetches the state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LOG_BYTES = 60_000
 
 
 async def write(cluster: Tasks, client: RawClient, places: list[Place], count: int) -> None:
-    """So many entries, each answered by all of these."""
+    """Write a number of entries, each answered by all of these replicas."""
     for number in range(count):
         key = b"k%d" % (number % 11)
         replies = await cluster.http.post_all(places, client.put(key, bytes([number % 256]) * 300))

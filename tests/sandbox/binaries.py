@@ -126,7 +126,7 @@ def _forget_old_builds(cache: Path) -> None:
 
 
 def parse_go_version(text: str) -> tuple[int, int]:
-    """Major and minor version from what `go version` prints; (0, 0) when it is not told."""
+    """The major and minor version in the output of `go version`, or (0, 0) if it has none."""
     match = re.search(r"\bgo(\d+)\.(\d+)", text)
     return (int(match[1]), int(match[2])) if match else (0, 0)
 

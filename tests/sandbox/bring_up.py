@@ -71,7 +71,7 @@ def _check(nodes: int, volumes: int, archives: Sequence[Path]) -> None:
 
 
 def _clear_stale(sandbox: Sandbox, nodes: int, volumes: int) -> None:
-    """Take down what can not be completed to what is wanted."""
+    """Take the sandbox down if it cannot be extended to the requested configuration."""
     found = record.read(sandbox.layout)
     if found is None:
         reason = "of which only a part is left" if teardown.leftovers(sandbox.layout) else ""
@@ -91,7 +91,7 @@ def _clear_stale(sandbox: Sandbox, nodes: int, volumes: int) -> None:
 
 
 def record_for(sandbox: Sandbox, nodes: int, volumes: int) -> record.Record:
-    """The record with what is wanted; how the machine was before is kept from an earlier one."""
+    """The record of the requested configuration. It keeps the machine's original settings."""
     found = record.read(sandbox.layout)
     if found is None:
         tunables, absent = record.machine_before()
@@ -152,7 +152,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
 
 
 def _stop_watchers(sandbox: Sandbox, nodes: list[Node]) -> bool:
-    """Whether the API server was away: then what watched it ends, to be started anew.
+    """Whether the API server was down. If so, its watchers are stopped for a restart.
 
     Its clients wait ever longer before they watch again, and go by what they knew: a node would
     stay NotReady and a new name unknown for two minutes. A fresh kubelet stops no pod.

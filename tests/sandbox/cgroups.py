@@ -121,7 +121,7 @@ def _kill_member(group: str, pid: int) -> None:
 
 
 def remove(group: str, timeout_s: float = 10.0) -> None:
-    """Remove the empty `group` and what is below it; does nothing where it is not there."""
+    """Remove the empty `group` and its subgroups, if it exists."""
 
     def still_there() -> str:
         for directory in _directories(group):

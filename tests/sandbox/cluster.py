@@ -131,7 +131,7 @@ class Sandbox:
         return f"Ready of {', '.join(waiting)}" if waiting else ""
 
     def recycle_volumes(self) -> int:
-        """Wipe and make anew the volumes whose claims are gone; return how many these were."""
+        """Wipe and recreate the volumes whose claims are gone. Return their number."""
         names = storage.spent(self.get("pv", f"--selector={storage.LABEL}")["items"])
         if not names:
             return 0

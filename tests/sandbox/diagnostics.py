@@ -21,7 +21,7 @@ QUESTIONS = {
 
 
 def gather(sandbox: Sandbox, destination: Path) -> None:
-    """Write everything into `destination`; what can not be asked is replaced by the reason."""
+    """Write all diagnostics into `destination`. If a query fails, write its error instead."""
     destination.mkdir(parents=True, exist_ok=True)
     if sandbox.layout.logs.exists():
         shutil.copytree(sandbox.layout.logs, destination / "processes", dirs_exist_ok=True)

@@ -119,5 +119,5 @@ def _grow(sandbox: Sandbox, claim: Mapping[str, Any], found: Mapping[str, Any], 
 
 
 def _mib(size: str) -> int:
-    """Of a size as the tests write it: 96Mi or 1Gi."""
+    """Parse a size such as 96Mi or 1Gi."""
     return int(size[:-2]) * {"Mi": 1, "Gi": 1024}[size[-2:]]

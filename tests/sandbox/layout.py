@@ -1,4 +1,4 @@
-"""What is where: names, addresses and paths of a sandbox, all derived from its state directory.
+"""The names, addresses and paths of a sandbox, all derived from its state directory.
 
 Nothing here touches the machine. Two sandboxes with different state directories share no name:
 the network namespace and the cgroup carry a digest of the directory's path.
@@ -115,7 +115,7 @@ class Layout:
     def enter(self) -> list[str]:
         """The words before a command that make it run inside the network namespace.
 
-        Not `ip netns exec`: that mounts /sys anew, and hides the cgroups.
+        Not `ip netns exec`: that remounts /sys and hides the cgroups.
         """
         return ["nsenter", f"--net={self.namespace_file}", "--"]
 

@@ -31,7 +31,7 @@ def below(directory: Path) -> list[Path]:
 
 
 def unmount_below(directory: Path) -> None:
-    """Unmount everything at or below `directory`; what is busy is detached."""
+    """Unmount everything at or below `directory`. Busy mounts are detached."""
     for _ in range(ATTEMPTS):
         points = below(directory)
         if not points:

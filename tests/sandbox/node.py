@@ -104,7 +104,7 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
         "podLogsDir": str(node.root / "pod-logs"),
         "volumePluginDir": str(node.root / "volume-plugins"),
         "nodeStatusUpdateFrequency": "4s",
-        "syncFrequency": "10s",  # file systems grow when their pod is looked at
+        "syncFrequency": "10s",  # file systems grow when their pod is synced
         "nodeLeaseDurationSeconds": 12,
         # Tests kill the same container again and again; nobody needs to wait minutes for that.
         "featureGates": {"KubeletCrashLoopBackOffMax": True},

@@ -50,7 +50,7 @@ class Certificate:
 
 
 def control_plane_certificates() -> list[Certificate]:
-    """What the API server shows, and what the components show to it."""
+    """The server and client certificates for the API server."""
     service = "kubernetes.default.svc"
     names = ("localhost", "kubernetes", "kubernetes.default", service, f"{service}.{DNS_DOMAIN}")
     addresses = ("127.0.0.1", CONTROL_ADDRESS, API_SERVICE_ADDRESS)

@@ -170,7 +170,7 @@ def _inheritable() -> list[int]:
 
 
 def environment() -> dict[str, str]:
-    """What a background process may know of its caller's environment.
+    """The environment variables that a background process inherits.
 
     Not more: a proxy variable, say, would send the components' own traffic to that proxy.
     """

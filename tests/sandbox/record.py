@@ -1,4 +1,4 @@
-"""What a sandbox's state directory says of itself, and the lock on it."""
+"""The metadata of a sandbox's state directory, and its lock."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ HOST_DIRECTORIES = (
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What was asked for, under which boot, and how the machine was before."""
+    """The requested configuration, the boot ID, and the machine's previous settings."""
 
     nodes: int
     volumes: int

@@ -1,7 +1,7 @@
 """Volumes: PersistentVolumes of type `local`, made beforehand, on directories of the nodes.
 
 Unlike host-path volumes these honour fsGroup, are bound to their node, and work with
-ReadWriteOncePod. That access mode can not be combined with another, so each node has as many
+ReadWriteOncePod. That access mode cannot be combined with another, so each node has as many
 volumes of the one kind as of the other. Sizes are nominal: nothing enforces them.
 """
 
@@ -67,7 +67,7 @@ def manifest(nodes: Sequence[Node], per_mode: int) -> dict[str, Any]:
 
 
 def make_directories(nodes: Sequence[Node], per_mode: int) -> None:
-    """Make the directories behind the volumes; what is in them stays."""
+    """Create the directories behind the volumes, keeping any contents."""
     for node in nodes:
         for number in volume_numbers(per_mode):
             node.volume(number).mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""`down`: end and remove everything, in whatever state it is, and then look for what is left.
+"""`down`: stop and remove everything, in any state, and then check for leftovers.
 
 It pulls the plug rather than asking the API server to delete pods: nothing in a sandbox is worth
 an orderly end, and the server may be the part that does not work. Names of the namespace and the
@@ -55,7 +55,7 @@ def clear(layout: Layout, processes: Processes) -> None:
 
 
 def _end_processes(layout: Layout, processes: Processes) -> None:
-    """The kubelets first: they would start again what ends."""
+    """Stop the kubelets first, because they would restart stopped containers."""
     names = sorted(processes.names(), key=lambda name: (not name.endswith("kubelet"), name))
     for name in names:
         processes.stop(name, grace_s=0.0)
@@ -64,7 +64,7 @@ def _end_processes(layout: Layout, processes: Processes) -> None:
 
 
 def _tidy_fixed_places(layout: Layout) -> None:
-    """Remove this sandbox's files from the places that can not be configured."""
+    """Remove this sandbox's files from the places that cannot be configured."""
     for number in range(1, NODES_MAX + 1):
         owner = layout.node(number)
         for socket in mounts.shim_sockets(owner.runtime_state):
@@ -110,7 +110,7 @@ def _remove_empty(directories: list[str]) -> None:
 
 
 def leftovers(layout: Layout) -> list[str]:
-    """What is still there of a sandbox, each in words that help to find it."""
+    """Describe each leftover of a sandbox, so that it can be found."""
     found = [f"process {pid} in cgroup {layout.name}" for pid in sorted(cgroups.pids(layout.name))]
     found += [f"process {pid} names {layout.state}" for pid in _processes_naming(layout)]
     found += [f"process {pid} in namespace {layout.name}" for pid in network.strangers(layout)]

@@ -35,7 +35,7 @@ class Progress:
     began_s: float = field(default_factory=time.monotonic)
 
     def text(self) -> str:
-        """What is done, how fast, and how long the rest will take."""
+        """The progress, the speed and the remaining time."""
         rate = self.done / max(time.monotonic() - self.began_s, 0.001)
         percent = 100 * self.done // max(self.total, 1)
         left_s = (self.total - self.done) / max(rate, 0.001)

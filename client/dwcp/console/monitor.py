@@ -69,7 +69,7 @@ class News(Struct, frozen=True, rename="camel"):
 
 
 class Monitor:
-    """One cluster, looked at twice a second while somebody watches."""
+    """Polls one cluster twice a second while somebody watches."""
 
     def __init__(self, cluster: Epochs, status: Status) -> None:
         self.cluster = cluster

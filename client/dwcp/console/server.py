@@ -13,7 +13,7 @@
     POST /console/api/preview, apply
     GET  /console/api/site, clusters
 
-What is live comes as server-sent events. On Kubernetes, ?cluster=NAMESPACE/NAME names the cluster.
+Live data comes as server-sent events. On Kubernetes, ?cluster=NAMESPACE/NAME names the cluster.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class RpcServer:
         code = 0
         try:
             await work(stream, method)
-        except Exception as error:  # noqa: BLE001 one call's failure is told to its caller
+        except Exception as error:  # noqa: BLE001 the caller gets the error
             failure = code_of(error)
             if failure is None:
                 _log.exception("%s failed", method.name)
@@ -177,7 +177,7 @@ def _refuse(stream: Stream, code: int, message: str) -> None:
 
 
 def _caller(stream: Stream) -> Caller:
-    """Who asks: etcd's clients show their token in `token`, others may in `authorization`."""
+    """Identify the caller. etcd's clients use `token`; others may use `authorization`."""
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"

@@ -102,12 +102,12 @@ class KubePlatform:
 
     @property
     def status(self) -> ClusterStatus | None:
-        """The status that was written last; None when there is none that can be read."""
+        """The last written status, or None if it is missing or unreadable."""
         return self._found.status
 
     @property
     def joining(self) -> tuple[str, ...]:
-        """Replicas that are to become members."""
+        """Replicas that will become members."""
         return self._subject.joining
 
     async def read(self) -> bool:

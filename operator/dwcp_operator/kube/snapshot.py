@@ -85,7 +85,7 @@ class Snapshot:
 
     @cached_property
     def status(self) -> ClusterStatus | None:
-        """The status that was written last; None when there is none that can be read."""
+        """The last written status, or None if it is missing or unreadable."""
         try:
             return _STATUS.validate_python(self.raw.get("status"))
         except ValidationError:

@@ -52,7 +52,7 @@ class MemberProcesses:
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
     def look(self, name: str) -> Run:
-        """What is known of a member's process now; notices when it has stopped."""
+        """The current state of a member's process. Detects that it has stopped."""
         run, now = self._runs.setdefault(name, Run()), time.monotonic()
         if run.process is not None and not run.process.running():
             code = run.process.exit_code

@@ -107,7 +107,7 @@ class LocalPlatform:
 
     @property
     def joining(self) -> tuple[str, ...]:
-        """Replicas that are to become members."""
+        """Replicas that will become members."""
         return self._joining
 
     def has_changed(self) -> bool:

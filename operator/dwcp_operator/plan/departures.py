@@ -43,7 +43,7 @@ def is_sound(member: MemberObserved, agreed: Agreement, good: set[str]) -> bool:
 
 
 def leaving(desired: Desired, observed: Observed, present: tuple[str, ...]) -> Mapping[str, Why]:
-    """The members that are to leave, broken ones first."""
+    """The members that should leave, broken ones first."""
     reports = verified_reports(observed)
     agreed = agreement(reports, len(present))
     good = good_members(present, reports, agreed)

@@ -35,7 +35,7 @@ class Rollout:
 
 
 def rollout(cluster: DWCPCluster, status: ClusterStatus | None) -> Rollout:
-    """Which revision members are to run, by the resource and its last status."""
+    """The revision that members should run, given the resource and its last status."""
     known = status.upgrade if status is not None else None
     written = cluster.template
     if known is None:

@@ -1,4 +1,4 @@
-"""What is wanted and what is observed, in terms that fit Kubernetes and local processes."""
+"""The desired and the observed state, for both Kubernetes and local processes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import StrEnum
 
 
 class Volume(StrEnum):
-    """What is known of a member's volume."""
+    """The observed state of a member's volume."""
 
     ABSENT = "absent"
     PRESENT = "present"

@@ -196,8 +196,8 @@ class PodTemplate(Model):
     def revision(self) -> str:
         """16 hex digits that name the template.
 
-        What is not written is left out, so that neither a new operator nor a field that it
-        brings makes a Pod look changed.
+        Unset fields are omitted, so that a new operator with new fields does not make a Pod look
+        changed.
         """
         written = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         written["image"] = self.image

@@ -202,7 +202,7 @@ def name_problem(name: str) -> str | None:
 
 
 def adoption_problem(name: str, named: Sequence[str]) -> str | None:
-    """What is wrong with adopted volumes that are not those of this cluster's members, or None."""
+    """The error if the adopted volumes do not belong to this cluster's members, or None."""
     pattern = re.compile(rf"{re.escape(name)}-(0|[1-9][0-9]{{0,8}})")
     if len(set(named)) == len(named) and all(pattern.fullmatch(one) for one in named):
         return None
@@ -233,7 +233,7 @@ class Fixed:
         return ".".join(("spec", *self.path))
 
     def sentence(self) -> str:
-        """What is wrong with changing it."""
+        """Why this change is invalid."""
         return f"{self.name} cannot be changed: {self.reason}"
 
 

@@ -44,11 +44,11 @@ _WAITS: Final[dict[WaitReason, str]] = {
 
 
 def activity(step: Step) -> str:
-    """What is being done; "" for waits and reports."""
+    """Describe the current action; "" for waits and reports."""
     member = getattr(step, "member", "") or ", ".join(getattr(step, "members", ()))
     return _ACTIVITIES.get(type(step), "").format(member)
 
 
 def waiting(wait: WaitFor) -> str:
-    """What is being waited for."""
+    """Describe what the operator is waiting for."""
     return f"waiting for {_WAITS[wait.reason].format(', '.join(wait.members))}"

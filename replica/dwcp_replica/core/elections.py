@@ -217,7 +217,7 @@ def entries_max(record: EpochRecord) -> int:
 def is_too_long(record: EpochRecord, base: Point, headers: Iterable[Header]) -> bool:
     """True if other members would refuse a statement that shows these headers.
 
-    Catch-up can bring so many final entries, if the checkpoints between them are missing.
+    Catch-up can bring this many final entries, if the checkpoints between them are missing.
     """
     first, term = base.index, base.term
     for header in headers:

@@ -16,7 +16,7 @@ DiskFull                    nothing was written, and the log is unchanged: try a
 from __future__ import annotations
 
 
-class LocalFault(Exception):  # noqa: N818 - a fault of ours, as against a PeerFault
+class LocalFault(Exception):  # noqa: N818 - our own fault, unlike a PeerFault
     """An error of this replica itself: it must stop."""
 
 

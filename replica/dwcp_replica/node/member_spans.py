@@ -18,7 +18,8 @@ from dwcp_replica.core.effects import CertificateRecord, EntryRecord, Ready
 from dwcp_replica.store import Outcome
 
 KEPT_MAX: Final = 1024
-"""Of notes, and of entries. The oldest are dropped: a client can announce what it never sends."""
+"""The limit for notes and for entries. The oldest are dropped, because a client can announce
+requests that it never sends."""
 
 
 class MemberSpans:

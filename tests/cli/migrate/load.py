@@ -21,7 +21,7 @@ REST_S = 20
 
 @dataclass
 class Load:
-    """What was sent, answered and seen, as the numbers that the writes had as values."""
+    """The values of the writes that were sent, answered and seen."""
 
     address: str
     writes_per_s: int

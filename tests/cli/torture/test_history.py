@@ -95,7 +95,7 @@ def test_an_unanswered_write_may_show_late_but_not_come_and_go() -> None:
 
 
 def test_many_unanswered_writes_do_not_make_the_search_slow() -> None:
-    """Each could stand anywhere: without leaving out those that nobody saw this never ends."""
+    """Each could be at any position. The search ends only if it skips the unobserved ones."""
     unanswered = [Operation("put", "a", at, None, f"lost {at}") for at in range(200)]
     first = Operation("put", "a", 300, 301, "first", revision=1)
     stale = Operation("get", "a", 302, 303)

@@ -63,7 +63,7 @@ class Paper:
 
 
 class EndedError(Exception):
-    """So many turns were asked for."""
+    """The number of requested turns."""
 
 
 async def play(seed: int, turns: int) -> tuple[Paper, Tally]:

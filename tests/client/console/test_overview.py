@@ -1,4 +1,4 @@
-"""What the overview says, from members' reports of whom f may lie."""
+"""The overview, built from the members' reports. Up to f members may lie."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each type means, said once more and slowly: from all operations and their whole pasts.
+"""A slow reference implementation of each type, based on the full history of all operations.
 
 Nothing of the product's state is used: pasts are plain sets, every value is computed from scratch.
 """

@@ -1,4 +1,4 @@
-"""What a document takes, holds and refuses; and that liars never split the honest."""
+"""Which operations a document applies, holds or refuses. Liars never cause divergence."""
 
 from __future__ import annotations
 
@@ -287,7 +287,7 @@ class TestHeld:
 
 
 class TestEquivocation:
-    """Two operations under one counter: both count, everywhere alike (Kleppmann 2022)."""
+    """Every replica applies both operations that share a counter (Kleppmann 2022)."""
 
     def test_both_count_in_any_order(self) -> None:
         first = forge(0, Insert(TEXT, "text", (-1, 0), right=True, content="yes"))
@@ -539,7 +539,7 @@ class TestRemove:
 
 
 def test_any_bytes_from_a_signing_liar_leave_the_document_whole() -> None:
-    """Mutated bodies, signed properly: refused, held or applied alike by every replica."""
+    """All replicas refuse, hold or apply a mutated but correctly signed body in the same way."""
     random = Random(20)
     source = document()
     operations = [typed(source, n % 3, "abc") for n in range(4)]

@@ -56,7 +56,7 @@ class Campaign:
                 trick(liar)
 
     def settle(self) -> None:
-        """The honest talk to each other until nobody has anything to say."""
+        """Sync the honest replicas until no messages are left."""
         for _ in range(4):
             for one in self.honest:
                 for other in self.honest:

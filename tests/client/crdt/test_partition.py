@@ -20,7 +20,7 @@ LOSS = 0.01
 BYTES_PER_MS = 12_500.0
 """100 Mbit/s for each direction of each link."""
 SILENCE_MS = 350.0
-"""A peer that is not equal and says nothing for so long is asked again."""
+"""A peer that differs and stays silent for this long is asked again."""
 LIMIT_MS = 5_000.0
 
 
@@ -52,7 +52,7 @@ class Wan:
             self.at(SILENCE_MS, lambda link=link: self.watch(link))
 
     def talk(self, link: tuple[int, int]) -> None:
-        """Send all there is to say to a peer now."""
+        """Send all pending messages to a peer now."""
         source, target = link
         while (message := generate(self.replicas[source], self.states[link])) is not None:
             data = encode(message)

@@ -197,7 +197,7 @@ def test_lost_messages_are_made_good_by_the_next_round(seed: int) -> None:
 
 
 def test_replicas_that_can_not_become_equal_fall_silent() -> None:
-    """Operations of an epoch that one does not know yet are held there; nobody shouts."""
+    """Operations of an unknown epoch are held, without a flood of messages."""
     a = document(members=Members(newest=1))
     b = document(members=Members(newest=0))
     with a.edit(signers(8)[0], epoch=1) as transaction:
@@ -275,7 +275,7 @@ class TestLiars:
         assert not len(b.held)
 
     def test_a_thousand_invented_predecessors_do_not_hide_a_real_one(self) -> None:
-        """What is asked for by hash is shared out among authors; else b would never ask."""
+        """Requests by hash are divided among the authors. Otherwise b would never ask."""
         honest, b = document(), document()
         first, second = write(honest, 1), write(honest, 1)
         for number in range(HELD_PER_AUTHOR_MAX):
@@ -368,7 +368,7 @@ def test_first_contact_after_a_long_common_past(monkeypatch: pytest.MonkeyPatch)
 def test_what_a_filter_hides_is_asked_for(followers: int) -> None:
     """An operation that a's filter wrongly claims is kept back by b, and a asks for it by hash.
 
-    b does not know a's epoch, can not take a's operations, and so depends on a's filter.
+    b does not know a's epoch, cannot take a's operations, and so depends on a's filter.
     """
     a, b = document(members=Members(newest=1)), document(members=Members(newest=0))
     for _ in range(5):

@@ -1,4 +1,4 @@
-"""Concurrent editing sessions that nobody here wrote: Fugue's text after every merge.
+"""Third-party editing sessions. The text must match Fugue's after every merge.
 
 Every session runs twice: on bare sequences, and on documents with signed operations. In `cases`
 one agent also edits on two branches at once; there every transaction is an author of its own,

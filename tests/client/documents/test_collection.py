@@ -1,4 +1,4 @@
-"""Old edits are forgotten by agreement; who was away for longer loses nothing."""
+"""Members agree to delete old edits. A client that was offline for longer loses nothing."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ def test_two_clients_edit_one_text_and_know_when_it_is_safe(tmp_path: Path) -> N
 
 
 def test_receipts_come_from_all_members_though_one_took_the_edit(tmp_path: Path) -> None:
-    """What one member hears, it passes on; a client that reaches f+1 has its receipts."""
+    """Members forward edits. A client that reaches f+1 members gets its receipts."""
 
     async def run() -> None:
         async with cluster(tmp_path) as here, here.client(0, None, 0, 1) as ann:
@@ -132,7 +132,7 @@ def test_receipts_come_from_all_members_though_one_took_the_edit(tmp_path: Path)
 
 
 def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Path) -> None:
-    """The one member that takes it can not pass it on."""
+    """The one member that takes it cannot pass it on."""
 
     async def run() -> None:
         async with cluster(tmp_path) as here, here.client(0, None, 2) as ann:
@@ -322,7 +322,7 @@ def test_when_the_log_stands_still_edits_are_gossiped(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("long_log_deadline")
 def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: Path) -> None:
-    """Both see a conflict; a member tells the brief's metrics of it and of the sync."""
+    """Both see a conflict. A member reports metrics for the conflict and the sync."""
 
     async def run() -> None:
         async with (

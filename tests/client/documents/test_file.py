@@ -1,4 +1,4 @@
-"""Documents on disk: what was acknowledged is there after any crash."""
+"""Documents on disk: acknowledged edits survive any crash."""
 
 from __future__ import annotations
 

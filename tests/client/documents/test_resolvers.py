@@ -1,4 +1,4 @@
-"""Users' resolvers from entry points, and CEL expressions that can not run away."""
+"""Users' resolvers from entry points, and CEL expressions that cannot run away."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def postgres_programs() -> Path:
 
 
 class Node:
-    """One PostgreSQL server with its Patroni, which is told nothing of etcd but the endpoint."""
+    """One PostgreSQL server with its Patroni, whose only etcd setting is the endpoint."""
 
     def __init__(self, name: str, place: Path, programs: Path, endpoint: str) -> None:
         self.name = name

@@ -1,4 +1,4 @@
-"""Users and roles in the cluster: all gateways agree, and nobody sees where they lie."""
+"""Users and roles are stored in the cluster, hidden from clients. All gateways agree."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def accounts(*permissions: Permission) -> Accounts:
 def test_what_a_role_allows(
     operation: RangeRequest, permissions: list[tuple[bytes, bytes]], allowed: bool
 ) -> None:
-    """All of these permissions are to read."""
+    """All of these are read permissions."""
     found = accounts(*(Permission(key, end, read=True) for key, end in permissions))
     if allowed:
         found.check("ann", operation)

@@ -1,4 +1,4 @@
-"""The independent cases, asked of a real etcd and of DWCP alike, through the same JSON API.
+"""Runs the independent cases against a real etcd and DWCP, through the same JSON API.
 
 Both keep one store for all cases. Each case begins without keys and leases, and its revisions are
 counted from there.
@@ -40,7 +40,7 @@ REVISIONS: Final = frozenset(
      "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 )  # fmt: skip
 OWN: Final = frozenset(("cluster_id", "member_id", "raft_term"))
-"""What each cluster has its own of."""
+"""Fields that differ between clusters."""
 ENOUGH: Final = {"key": "c2VudGluZWw=", "value": "ZW5vdWdo"}
 WAIT_S: Final = 20.0
 QUIET_S: Final = 0.2
@@ -65,7 +65,7 @@ class Store:
         self._offset = int(header["revision"]) - 1
 
     async def ask(self, request: Json, expected: Json = None) -> Json:
-        """The answer to one request of a case, without what is this server's own."""
+        """The answer to one request of a case, without server-specific fields."""
         if request["op"] == "watch":
             return await self._watch(request, expected)
         if request["op"] in LEASES:

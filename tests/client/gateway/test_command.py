@@ -118,7 +118,7 @@ async def watched(stream: Stream, count: int) -> list[tuple[int, bytes]]:
 
 
 def test_a_watch_goes_on_at_another_gateway_when_its_own_is_killed(tmp_path: Path) -> None:
-    """Each event once: what the first had told, and from the next revision what it had not."""
+    """Each event arrives once: the watch resumes at the revision after the last one delivered."""
 
     async def scenario(_: Processes, directory: Path) -> None:
         files = replace(Authority(tmp_path).issue("gateway"), authority=tmp_path / "ca.crt")

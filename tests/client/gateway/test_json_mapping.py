@@ -1,4 +1,4 @@
-"""etcd's JSON in: what is one message, and what is none."""
+"""Parsing etcd's JSON: valid and invalid messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the OpenAPI document says holds for whatever schemathesis makes of it."""
+"""Checks the gateway against its OpenAPI document, with requests from schemathesis."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHECKS = [
 WAITS = ("/v3/watch", "/v3/lock/lock", "/v3/election/campaign", "/v3/election/observe")
 """They answer when something happens."""
 TAKES_AWAY = ("/v3/maintenance/alarm", "/v3/auth/role/")
-"""An alarm stops all writes, and access that is given up stays so."""
+"""An alarm stops all writes, and revoked access stays revoked."""
 UNAVAILABLE = {501, 503}
 """Calls that are not supported, and timeouts: no failures of the gateway."""
 ELECTION = "election: "

@@ -84,7 +84,7 @@ class Endpoint:
             self._processes.start(self._victim)
 
     def use(self, *command: str | Path, cwd: Path | None = None, ready: bool = True) -> list[str]:
-        """Run a program, and kill a replica under it, once it is ready; what it said."""
+        """Run a program, kill a replica once the program is ready, and return its output."""
         said = []
         with subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=cwd

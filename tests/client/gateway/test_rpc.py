@@ -148,7 +148,7 @@ def test_mutated_messages_are_never_an_internal_error() -> None:
 
 
 def waits(name: str, data: bytes) -> bool:
-    """Locks wait for others, access that is taken away stays so, alarms stop every write."""
+    """Locks wait for others, revoked access stays revoked, and alarms stop every write."""
     if name in ("Lock.Lock", "Election.Campaign", "Auth.RoleRevokePermission"):
         return True
     return name == "Maintenance.Alarm" and data != SEEDS[name].SerializeToString()

@@ -1,4 +1,4 @@
-"""The gateway over TLS: who may come in, and certificates that are renewed while it runs."""
+"""The gateway over TLS: who may connect, and renewing certificates without a restart."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def shown(port: int) -> bytes:
 
 
 def spoken(port: int, *offered: str) -> str | None:
-    """What the port chooses of the protocols that a client offers."""
+    """The protocol that the server selects from those that a client offers."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(offered)
@@ -109,7 +109,7 @@ async def test_it_shows_its_certificate_and_the_next_one_when_that_is_there(
         key = files.key.read_bytes()
         authority.issue("gateway")
         new_key = files.key.read_bytes()
-        files.key.write_bytes(key)  # half of the pair is there: what was shown goes on
+        files.key.write_bytes(key)  # only half of the pair is new, so the old one stays in use
         assert await asyncio.to_thread(shown, port) == before
         files.key.write_bytes(new_key)
         after = ssl.PEM_cert_to_DER_cert(files.certificate.read_text())

@@ -1,4 +1,4 @@
-"""A gateway that tells its users apart: each may do what its client may, by the replicas' word."""
+"""A gateway with several users. The replicas enforce the rights of each user's client."""
 
 from __future__ import annotations
 

@@ -316,7 +316,7 @@ def test_one_json_stream_holds_several_watches() -> None:
 
 
 def test_messages_are_as_generated(tmp_path: Path) -> None:
-    """`make generate` writes what is committed."""
+    """The committed files match the output of `make generate`."""
     folder = ROOT / "client" / "dwcp" / "gateway" / "proto"
     protos = sorted(str(path.relative_to(ROOT / "client")) for path in folder.glob("*.proto"))
     subprocess.run(

@@ -1,4 +1,4 @@
-"""Who the clients are to be, and what a change of them is called."""
+"""The desired clients, and how a change to them is described."""
 
 from __future__ import annotations
 

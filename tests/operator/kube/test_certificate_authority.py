@@ -32,7 +32,7 @@ def kept(data: dict[str, bytes], path: Path) -> TlsFiles:
 
 
 async def shake(server: TlsFiles, user: TlsFiles | None, host: str) -> None:
-    """One handshake and a byte. Raises what TLS says."""
+    """Do one handshake and send a byte. Raises TLS errors."""
 
     async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"!")
@@ -65,7 +65,7 @@ def test_users_and_gateways_take_each_others_certificates(tmp_path: Path) -> Non
         asyncio.run(shake(gateway, user, "elsewhere"))
     with pytest.raises(ssl.SSLError):
         asyncio.run(shake(gateway, None, HOSTS[0]))
-    with pytest.raises(ssl.SSLError):  # a user's certificate is none for a server
+    with pytest.raises(ssl.SSLError):  # a user's certificate is not valid for a server
         asyncio.run(shake(user, user, HOSTS[0]))
 
 
@@ -102,7 +102,7 @@ def test_what_does_not_hold_is_made_anew(change: str) -> None:
 
 
 def test_the_authority_follows_itself_and_both_are_trusted(tmp_path: Path) -> None:
-    """Who still shows what the old one vouched for is let in, and the other way round."""
+    """Certificates from the old and the new authority are accepted by both sides."""
     begin = NOW - AUTHORITY_VALID + AUTHORITY_RENEWED
     old = authority(None, "shop/demo", begin)
     user = old.issue("app", (), NOW)

@@ -267,7 +267,7 @@ async def test_a_volume_that_still_grows_is_waited_for() -> None:
 @pytest.mark.slow
 @in_loop
 async def test_killed_after_any_write_of_a_change_another_operator_ends_it() -> None:
-    """A roll is cut off before each of its writes; what is left is taken up as it stands."""
+    """A rolling update is interrupted before each of its writes, and resumes from there."""
     for writes_left in range(9):
         async with serving() as (server, api), aiohttp.ClientSession() as http:
             change(server, image="dwcp:1")

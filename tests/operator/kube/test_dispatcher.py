@@ -12,7 +12,7 @@ from replica.waiting import in_loop, until
 
 
 class Rounds:
-    """A loop that says what it was asked, answers what the test wants."""
+    """A loop that records its calls and returns scripted results."""
 
     def __init__(self) -> None:
         self.made: list[str] = []
@@ -123,7 +123,7 @@ async def test_resources_of_which_no_event_came_are_found() -> None:
 
 @in_loop
 async def test_many_idle_clusters_share_the_rounds_of_a_second() -> None:
-    """What there is to do waits no longer than with one."""
+    """Pending work waits no longer than with one."""
     async with asyncio.TaskGroup() as tasks:
         dispatcher = await run(Rounds(), tasks)
         assert dispatcher._spread(IDLE_S_MIN) == IDLE_S_MIN

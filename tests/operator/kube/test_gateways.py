@@ -46,7 +46,7 @@ class Stage:
         return found
 
     async def round(self, *, published: bool = True, steps: int = 99) -> None:
-        """Look, and do the first `steps` of what is due."""
+        """Observe, and run the first `steps` pending steps."""
         actions = self._gateways.actions(await self.look(), published=published)
         for action in itertools.islice(actions, steps):
             await action

@@ -179,7 +179,7 @@ async def test_a_cluster_whose_members_had_changed_is_adopted_with_its_last_ones
 
 
 async def old_keys(server: ApiServer, genesis: Genesis, epoch: int, asked: str = "1") -> set[str]:
-    """Whose keys are to change when this was asked for before that epoch."""
+    """The members whose keys must change, if rotation was requested before that epoch."""
     keys = KeyRotationStatus(asked=asked, epoch=epoch)
     known = MembershipStatus(epoch=0, record="0" * 64, names=(), used=(), keys=keys)
     body = server.objects["dwcpclusters", "shop", "demo"]

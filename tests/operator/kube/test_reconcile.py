@@ -302,7 +302,7 @@ async def test_a_resource_that_is_not_understood_is_told_and_left_alone() -> Non
 
 @in_loop
 async def test_adopted_members_of_another_cluster_are_told_and_end_no_round() -> None:
-    """The definition lets a name through that only begins alike: its rules have a budget."""
+    """The CRD accepts a name that only has the same prefix: its rules have a cost limit."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         volumes = [{"member": f"demo-x-{i}", "claim": f"old-{i}"} for i in range(4)]
         put_resource(server, bootstrap={"adopt": {"clusterId": "f" * 32, "volumes": volumes}})
@@ -324,7 +324,7 @@ def test_another_value_of_the_annotation_asks_for_new_keys_and_the_same_one_does
 
 @in_loop
 async def test_what_was_wrong_with_a_member_that_has_left_is_forgotten() -> None:
-    """It is not asked any more, so nobody would ever find it mended."""
+    """It is no longer polled, so the operator would never see it recover."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
         loop = reconciler(api, http)

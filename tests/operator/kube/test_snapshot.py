@@ -1,4 +1,4 @@
-"""What is read of one cluster, and which Pods of it are nobody's."""
+"""Reading one cluster's objects, and finding its orphaned Pods."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def pod(name: str, **metadata: str) -> dict[str, object]:
 
 
 def test_a_former_member_that_is_being_deleted_is_left_alone() -> None:
-    """On a node that is gone its Pod stays for ever: to delete it again and again helps nobody."""
+    """A Pod on a lost node stays forever, so deleting it repeatedly is useless."""
     going = pod("demo-8", deletionTimestamp="2026-01-01T00:00:00Z")
     pods = (pod("demo-0"), pod("demo-7"), going)
     objects = {("Pod", str(p["metadata"]["name"])): p for p in pods}  # type: ignore[index]

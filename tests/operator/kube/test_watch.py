@@ -98,7 +98,7 @@ def test_events_of_many_clusters_wait_for_nobody(
 
 
 def test_only_what_is_new_starts_a_round() -> None:
-    """Neither a status of ours that comes back, nor a list that is made again."""
+    """Neither our own status update nor a repeated list counts."""
     news, first = EventFilter(), {"uid": "1", "generation": 1, "resourceVersion": "1"}
 
     def takes(kind: str | None, parts: tuple[str, ...], **metadata: object) -> bool:

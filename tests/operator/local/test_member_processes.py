@@ -1,4 +1,4 @@
-"""What the supervisor remembers of members' processes between two looks."""
+"""The supervisor's record of member processes between two observations."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def stage(tmp_path: Path) -> Stage:
 
 
 def test_a_member_without_a_volume_is_not_to_be_started_again(stage: Stage) -> None:
-    """The replica itself says so, with exit code 78; its own words are told."""
+    """The replica exits with code 78, and its own error message is reported."""
     run = stage.ended(stage.start(0))
     assert (run.attempts, run.last_exit) == (1, 78)
     assert any(line.startswith("demo-0 stopped (exit code 78)") for line in stage.said)

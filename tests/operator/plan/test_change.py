@@ -54,7 +54,7 @@ def report(epoch: int, applied: int, **changes: object) -> Report:
 
 @dataclass(frozen=True)
 class World:
-    """What there is: everything that outlives the one who plans."""
+    """All state that survives a restart of the planner."""
 
     count: int
     members: tuple[str, ...] = NAMES
@@ -118,7 +118,7 @@ class World:
         )
 
     def noted(self) -> World:
-        """The status names those that are to join, before anything is made for them."""
+        """The status lists the joining replicas before anything is created for them."""
         wanted = wanted_change(self.desired(), self.observed())
         return replace(self, joining=() if wanted is None else wanted.joining)
 
@@ -285,7 +285,7 @@ def test_a_member_that_is_back_is_not_replaced_for_its_past() -> None:
 
 
 def test_without_a_quorum_nobody_is_judged_by_time() -> None:
-    """Who sees too few of them may be the one that is cut off: it makes nothing, for nobody."""
+    """An operator that sees too few members may itself be cut off, so it creates nothing."""
     world = World(4, gone=frozenset(NAMES[:2]))
     assert wanted_change(world.desired(), world.observed()) is None
     begun = goal(World(4, gone=frozenset(NAMES[:1])).noted())

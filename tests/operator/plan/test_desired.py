@@ -1,4 +1,4 @@
-"""Which revision is wanted, what is remembered, and that a rolled-back change does not loop."""
+"""The desired and the recorded revision. A rolled-back change must not loop."""
 
 from __future__ import annotations
 

@@ -255,7 +255,7 @@ def test_every_prefix_of_every_plan_reaches_the_goal() -> None:
 
 
 def test_every_prefix_of_every_restore_reaches_the_goal() -> None:
-    """Whoever serves the backup may go away too; it is served until all have taken its state."""
+    """The backup's server may fail too. The backup is served until all have restored it."""
     begun = World(keys=True, members=(SHOWN,) * 4, faults=1, restores=True)
     states = reachable(begun)
     assert len(states) > 100, "the walk saw too little"

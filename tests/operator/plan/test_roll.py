@@ -134,7 +134,7 @@ class World:
         raise AssertionError(f"unexpected {step}")
 
     def answers(self) -> World:
-        """Time passes: what runs and works votes."""
+        """Advance time: members that are running and healthy start to vote."""
         world = self
         for i, m in enumerate(self.members):
             if m.running and m.works and m.revision != self.broken:
@@ -225,7 +225,7 @@ def test_a_member_that_does_not_vote_goes_first() -> None:
 
 
 def test_a_bad_revision_without_any_quorum_is_mended() -> None:
-    """Nobody votes: nothing can be lost, and waiting for a quorum would wait for ever."""
+    """Nobody votes: nothing can be lost, and waiting for a quorum would wait forever."""
     dead = World(members=(Member(voting=False, works=True),) * N, broken=OLD, faults=0)
     end = settle(dead, desired())
     assert all(m.voting for m in end.members)

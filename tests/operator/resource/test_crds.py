@@ -121,7 +121,7 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
 
 
 def test_a_growth_that_was_refused_can_be_taken_back() -> None:
-    """Else a class that does not expand would leave the resource degraded for ever."""
+    """Else a class that does not expand would leave the resource degraded forever."""
     rules_of_root = crds.schema()["x-kubernetes-validations"]
     (growth,) = [r for r in rules_of_root if "oldSelf" in r["rule"]]
     assert "oldSelf.status.storageSize" in growth["rule"]

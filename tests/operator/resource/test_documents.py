@@ -1,4 +1,4 @@
-"""What the resource says of documents, as members hold it."""
+"""Converting the resource's document settings to the members' format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the resource says of modes, as members hold it."""
+"""Converting the resource's mode settings to the members' format."""
 
 from __future__ import annotations
 

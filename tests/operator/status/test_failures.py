@@ -77,7 +77,7 @@ def test_time_without_a_quorum_or_on_purpose_does_not_count() -> None:
 
 
 def test_a_change_of_the_view_starts_no_time_anew() -> None:
-    """For a moment nobody votes in the same view: who has been gone for long is so still."""
+    """A moment without a common view does not reset how long a member has been failing."""
     kept = {"demo-3": THEN}
     assert failing_since(seen(down=2), status(demo_3=THEN), LATER) == kept
     assert failing_since(seen(down=2), status(LATER, demo_3=THEN), LATER) == kept

@@ -97,7 +97,7 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
 async def test_a_client_follows_its_authority_and_members_their_certificates(
     tmp_path: Path,
 ) -> None:
-    """cert-manager's authority is another one, and nobody is started anew."""
+    """cert-manager's authority changes, and no member restarts."""
     old = Authority(tmp_path)
     cluster = Tasks(tmp_path)
     for place in cluster.places:

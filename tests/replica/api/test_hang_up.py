@@ -1,4 +1,4 @@
-"""Whoever hangs up while its connection becomes a WebSocket leaves no traceback in the log."""
+"""A client that disconnects during the WebSocket upgrade leaves no traceback in the log."""
 
 from __future__ import annotations
 

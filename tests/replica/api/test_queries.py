@@ -60,7 +60,7 @@ async def test_bad_queries_are_refused_with_a_signed_reason(tmp_path: Path) -> N
             (client.query(), "too-large"),
             (client.query(*[READ] * 5000), "too-large"),
             (client.query(RangeRequest(bytes(MAX_QUERY_BYTES))), "too-large"),
-            # a write can not be signed as a read
+            # a write cannot be signed as a read
             (client.sign_query(client.put(b"k").body), "malformed"),
         ]:
             metric = f'dwcp_rejected_total{{reason="{reason}"}}'
@@ -115,7 +115,7 @@ async def test_a_client_reads_beside_the_log_and_one_liar_does_not_matter(tmp_pa
 
 @in_loop
 async def test_after_a_restart_a_replica_waits_until_it_is_as_far_as_it_was(tmp_path: Path) -> None:
-    """What it has executed stood in its log, durably; that it was final may not have."""
+    """Executed entries are durable in the log, but the record that they are final may not be."""
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         await cluster.http.post_all(cluster.places, client.put(b"k", b"v"))

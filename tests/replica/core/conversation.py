@@ -257,14 +257,14 @@ class Conversation:
         raise AssertionError("still talking after 100 rounds")
 
     def deliver_once(self) -> None:
-        """Deliver what is on its way; what that causes waits."""
+        """Deliver the messages in flight. Messages that they cause stay queued."""
         for source, target, message in self.step():
             here = target < self.n and (source, target) not in self.cut
             if here and not self.down & {source, target}:
                 self.receive(target, source, message)
 
     def step(self) -> list[tuple[int, int, PeerMessage]]:
-        """Take what is on its way, without delivering it."""
+        """Remove the messages in flight without delivering them."""
         arrived, self.inbox = self.inbox, []
         return arrived
 
@@ -356,7 +356,7 @@ class Conversation:
         self.after(me, ready)
 
     def execute(self, me: int, entry: Entry) -> Applied:
-        """Note what a member executes, and how its engine is told."""
+        """Record what a member executes, and how its engine is notified."""
         batch = decode_batch(entry.body)
         for envelope in batch.envelopes:
             body = msgspec.msgpack.decode(envelope.body, type=EnvelopeBody)
@@ -369,7 +369,7 @@ class Conversation:
         return Applied(index, self.state(me) if due else None, due_ms=due_ms)
 
     def after(self, me: int, ready: Ready) -> None:
-        """What else an engine wants done."""
+        """An engine's other effects."""
 
     def state(self, me: int) -> bytes:
         """The digest of what a member has executed."""
@@ -419,7 +419,7 @@ def genesis(
 
 
 def is_heartbeat(message: PeerMessage) -> bool:
-    """What is said all the time and only bores a reader."""
+    """Routine messages that would only clutter a trace."""
     if isinstance(message, Append):
         return message.beat > 0 or not (message.entries or message.certificates)
     return isinstance(message, Status) or (isinstance(message, Appended) and message.beat > 0)

@@ -1,4 +1,4 @@
-"""Engines that hear one liar's improvised messages all the time: many more than in a whole life.
+"""Floods engines with one liar's improvised messages, far more than in a simulated run.
 
 PYTHONPATH=tests python -m replica.core.improvised --seconds 600
 
@@ -133,7 +133,7 @@ class Heckled(Stateful):
         raise AssertionError(f"no progress: {[r.standing() for r in self.replicas]}")
 
     def check(self) -> None:
-        """Nobody honest has stopped, and nobody honest is convicted."""
+        """No honest member has stopped or been convicted."""
         for member in self.honest:
             standing = self.replicas[member].standing()
             assert standing.halted is None, standing.halted
@@ -158,7 +158,7 @@ def replay(seed: int) -> str:
 @click.option("--seed", type=int, help="Only this conversation.")
 @click.option("--first", type=int, help="The first seed (default: a new one).")
 def main(seconds: float, seed: int | None, first: int | None) -> None:
-    """Heckle engines until the time is over; print what breaks them."""
+    """Send hostile messages to engines until time is up, and print any failures."""
     if seed is not None:
         Heckled(seed).live()
         return

@@ -56,8 +56,8 @@ from replica.core.partly import says_a_part, take_the_part
 from replica.mutations import Tally, mutated
 
 UNHEARD: frozenset[str] = frozenset()
-"""Kinds that a PBFT engine takes from nobody: test_fuzz.py sees each of them refused. Whoever
-makes an engine take one writes a life here in which it occurs, and takes it out."""
+"""Message kinds that a PBFT engine always refuses, as test_fuzz.py checks. If you make the
+engine accept one, add a scenario with it here and remove it from this list."""
 KINDS = {kind.__name__ for kind in get_args(PeerMessage)} - UNHEARD
 LIVES_MAX = 20_000
 
@@ -67,7 +67,7 @@ Hear = Callable[[Replica, int, PeerMessage], None]
 
 
 Live = Callable[[Hear], None]
-"""A life that is lived to its end, whatever it is told to hear."""
+"""A scenario that runs to its end, whatever messages are injected."""
 
 
 class Interference:
@@ -193,7 +193,7 @@ def meaning(message: PeerMessage) -> PeerMessage:
 
 
 def in_order(certificate: Certificate) -> Certificate:
-    """The order of votes says nothing."""
+    """The order of votes does not matter."""
     votes = sorted(certificate.votes, key=lambda vote: vote.member)
     return msgspec.structs.replace(certificate, votes=tuple(votes))
 
@@ -208,7 +208,7 @@ def observed(standing: Standing) -> Standing:
 
 
 def answers_only(ready: Ready) -> bool:
-    """Nothing but answers to whoever asked, or questions about what was named."""
+    """Only answers to the sender, or requests for data that the message refers to."""
     return all(
         not isinstance(out.message, Status | DoubleVote | Equivocation | Elections) or out.to >= 0
         for out in ready.send
@@ -324,7 +324,7 @@ def a_backup_votes_twice(hear: Hear) -> None:
 
 
 def a_state_is_fetched(hear: Hear) -> None:
-    """Simulated lives in which a member is cut off until the others' logs no longer reach back."""
+    """Simulated runs in which a member is cut off until the others have compacted their logs."""
     heard: set[str] = set()
     for seed in range(1, 40):
         cut = Cut((3,), 100, 1500)
@@ -430,7 +430,7 @@ def a_new_member_joins(hear: Hear) -> None:
 
 
 def the_clients_change(hear: Hear) -> None:
-    """The admin names others; who is left goes on."""
+    """The admin changes the members, and the remaining ones continue."""
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()

@@ -1,8 +1,8 @@
 """Raft messages of which a part still holds: an engine takes that part, and nothing besides.
 
-What is not signed binds nobody, so that its sender may say what it likes: a changed message can
-still carry genuine entries and certificates, and a request for a vote is its sender's own. What
-such a message does is compared with what the genuine one does, to an engine in the same state.
+A sender can put anything into unsigned fields. A changed message can still carry genuine entries
+and certificates, and a request for a vote is its sender's own. The tests compare the effect of
+such a message with that of the genuine one, on an engine in the same state.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def binds_what_was_shown(engine: Replica, request: VoteRequest, record: TermReco
 
 
 def done(ready: Ready) -> set[bytes]:
-    """What is written down and executed, each as what it says."""
+    """The contents of everything that is persisted and executed."""
     prints = Fingerprints()
     return {prints.of(record) for record in ready.persist} | {
         prints.of(entry.header) for entry in ready.apply

@@ -1,4 +1,4 @@
-"""What a liar can make an honest replica keep, in bytes; and that others lose nothing by it."""
+"""Limits on the bytes that a liar can make a replica keep. Other members are not affected."""
 
 from __future__ import annotations
 

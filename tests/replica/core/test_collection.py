@@ -1,4 +1,4 @@
-"""What stable checkpoints let go of, and the records with which a log begins anew."""
+"""Garbage collection at stable checkpoints, and the records that start a compacted log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Agreed time goes on though no client asks for anything: an entry is proposed when one is due."""
+"""Agreed time advances without client requests: an empty entry is proposed when one is due."""
 
 from __future__ import annotations
 

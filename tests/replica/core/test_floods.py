@@ -27,7 +27,7 @@ from replica.core.pbft.test_view_start import Stage
 
 def test_names_of_elections_do_not_pile_up() -> None:
     """A VIEW-CHANGE may name up to 64 unknown election certificates. All names are kept in
-    `elections_wanted`, for ever; the liar repeats it with new names as often as it likes.
+    `elections_wanted`, forever; the liar repeats it with new names as often as it likes.
     """
     stage = Stage(liar=0)
     for number in range(200):

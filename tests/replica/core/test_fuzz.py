@@ -39,12 +39,12 @@ QUESTIONS = {
 QUESTIONS |= {"FetchValue", "FetchHistory", "FetchEpoch", "EpochBound"}
 """Changed, they are questions again, or hints that nobody believes."""
 FOLLOWED = {"Records", "Panics", "SwitchProof"}
-"""Who has followed them looks at them no further: tests/replica/core/epochs forges them."""
+"""A replica that has followed them ignores them. tests/replica/core/epochs forges them."""
 
 
 @pytest.mark.slow
 def test_mutated_frames_change_nothing() -> None:
-    """At every moment of several lives, and the lives go on unharmed."""
+    """Tried at every step of several scenarios, which must continue unharmed."""
     print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__name__}")
     tally = Tally(FRAMES)
     Interference(tally, Random(SEED)).run()
@@ -69,7 +69,7 @@ def test_kinds_that_occur_in_no_life_are_refused() -> None:
 
 
 def test_every_kind_is_heard_in_some_life() -> None:
-    """Without interference the lives end as with it, and each kind occurs."""
+    """The scenarios end the same with and without interference, and each kind occurs."""
     heard: set[str] = set()
 
     def hear(_engine: Replica, _sender: int, message: PeerMessage) -> None:

@@ -1,4 +1,4 @@
-"""An honest primary under load is not given up while it goes on as fast as it can."""
+"""An honest primary under load is not replaced while it works as fast as it can."""
 
 from __future__ import annotations
 

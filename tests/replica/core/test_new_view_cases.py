@@ -1,8 +1,8 @@
-"""Independent cases of what a new view must keep, put before `recover`.
+"""Runs `recover` on independent test cases for what a new view must keep.
 
-Those cases choose for each sequence number; ours chooses a chain. Where a case can be told as
-chains, our start must hold every batch that the case keeps, at its place. What can not be told
-so is listed with the reason.
+Those cases choose a batch for each sequence number; our engine chooses a chain. If a case can be
+expressed as chains, our start must contain every batch that the case keeps, at the same
+position. The other cases are listed with the reason.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Places = dict[int, tuple[int, str]]
 
 
 class NotAChainError(Exception):
-    """Why a case can not be told as chains."""
+    """Why a case cannot be expressed as chains."""
 
 
 def branch(base: Point, places: Places) -> Branch:
@@ -89,7 +89,7 @@ def signed_case(case: dict[str, Any]) -> None:
 
 
 def filled(held: Places, claims: list[Places]) -> Places:
-    """In one view there is one chain: who prepared a number holds all below it."""
+    """A view has one chain: a member that prepared a number holds all entries below it."""
     everything = {seq: place for claim in claims for seq, place in claim.items()}
     view = next(iter(everything.values()))[0]
     top = max(held, default=0)

@@ -9,7 +9,7 @@ from replica.core.pbft.test_view_start import Stage
 
 
 def test_a_primary_can_not_fill_the_log_with_old_requests() -> None:
-    """Every replica stores each entry for ever. A lying primary proposes an envelope that was
+    """Every replica stores each entry forever. A lying primary proposes an envelope that was
     executed long ago in entry after entry, 3.5 MB each if it likes, at the speed of the network;
     its signature still holds, so that all honest members vote for it and keep it.
     """

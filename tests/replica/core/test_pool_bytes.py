@@ -1,4 +1,4 @@
-"""What waits for its place in the log is bounded in bytes too."""
+"""The pool of pending requests also has a limit in bytes."""
 
 from __future__ import annotations
 

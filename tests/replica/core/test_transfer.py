@@ -1,4 +1,4 @@
-"""State transfer: what differs is fetched, each part proved, from whoever has it."""
+"""State transfer: a replica fetches the parts that differ from any member, and verifies each."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Change = Callable[[PeerMessage], PeerMessage]
 
 
 def tapped(talk: Stateful, sender: int, change: Change) -> None:
-    """Member `sender` says what `change` makes of its words."""
+    """Pass the messages of member `sender` through `change`."""
     receive = talk.receive
 
     def heard(member: int, source: int, message: PeerMessage) -> None:
@@ -318,7 +318,7 @@ def test_a_lost_state_is_fetched_though_the_log_is_there() -> None:
 
 
 def test_a_state_above_a_damaged_log_is_made_good() -> None:
-    """The log lost its end, and the state is further than what is left of it."""
+    """The log lost its end, and the state is ahead of the remaining log."""
     talk = left_behind(entries=0)
     talk.restart(3)
     for number in range(6):
@@ -415,7 +415,7 @@ def test_who_is_asked_to_lead_while_it_fetches_leads_as_soon_as_it_has_the_state
     assert {(s.view, s.primary, s.active) for s in standings} == {(4, 3, False)}
     assert standings[3].transfer is not None
     talk.receive = receive  # type: ignore[method-assign]
-    talk.wait(2500)  # what was held back is asked for again after a second
+    talk.wait(2500)  # withheld parts are requested again after a second
     standings = [replica.standing() for replica in talk.replicas]
     assert {(s.view, s.active) for s in standings} == {(4, True)}
     assert len(set(talk.digests())) == 1

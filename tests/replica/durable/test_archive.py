@@ -1,4 +1,4 @@
-"""A log that begins anew: what may be removed, and what is kept of it."""
+"""Log compaction: what may be removed, and what is archived."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def opened(path: Path) -> tuple[Wal, list[object]]:
 
 
 def written(path: Path) -> tuple[Wal, int]:
-    """Three dozen entries, and a log that begins anew with the last two."""
+    """Three dozen entries, and a log that restarts with the last two."""
     wal, _ = opened(path)
     for number in range(1, 37):
         wal.append([entry(number)])

@@ -1,4 +1,4 @@
-"""The file of an identity key: changed at once or not at all, and what it held before is gone."""
+"""The identity key file is replaced atomically, and its old content is erased."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state on disk: what a killed process, a stopped machine and a full disk leave of it."""
+"""The state on disk after a killed process, a machine crash or a full disk."""
 
 from __future__ import annotations
 

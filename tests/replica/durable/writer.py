@@ -1,4 +1,4 @@
-"""A process for the tests to kill: appends numbered records for ever, prints each synced one."""
+"""A process for the tests to kill: appends numbered records forever, prints each synced one."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def test_thirteen_members_hear_of_news_by_way_of_others() -> None:
 
 
 def test_a_round_finds_what_news_has_missed() -> None:
-    """A member's words are lost without a sign: the next round begins the talk again."""
+    """A member's messages are silently lost. The next round restarts the exchange."""
     world = World(4, seed=4)
     world.join_all()
     world.pass_ms(200)

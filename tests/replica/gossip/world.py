@@ -1,6 +1,6 @@
 """Members that gossip in virtual time, over links that delay, lose, are cut, and lie.
 
-A lost packet is what TCP makes of it: what was sent arrives RESEND_MS later, and all behind it too.
+Packet loss behaves as in TCP: the packet and all data behind it arrive RESEND_MS later.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Links measured between real members over loopback, and what strangers to the truth achieve."""
+"""Measuring links between real members over loopback, and the effect of lying members."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ GENESIS = bytes(32)
 
 @dataclass
 class Wire:
-    """The road of one member: what leaves is kept, until `carry` brings it over."""
+    """One member's link. Outgoing messages are queued until `carry` delivers them."""
 
     sent: list[tuple[int, bytes]] = field(default_factory=list)
     up: bool = True
@@ -79,7 +79,7 @@ class Two:
         ]
 
     def carry(self) -> None:
-        """Bring over what member 0 has sent, and the answers."""
+        """Deliver the messages of member 0, and the answers."""
         for message in self.wires[0].taken():
             self.watches[1].take(0, message)
         for message in self.wires[1].taken():
@@ -108,7 +108,7 @@ def test_members_tell_each_other_how_far_they_are_from_everybody() -> None:
     two = Two()
     keys = [key.public_key for key in two.keys]
     assert two.watches[1].rows_us(keys) == [[None, None], [None, None]]
-    two.measure()  # what 0 knows after its first round it tells in the second
+    two.measure()  # member 0 reports the results of its first round in the second
     rtt_us = two.measure().rtt_us
     rows_us = two.watches[1].rows_us(keys)
     assert rows_us[0][1] is not None

@@ -220,7 +220,7 @@ def test_a_wrong_hello_is_counted_and_closed(pair: Pair, frame: object, reason: 
 def test_a_newer_member_speaks_the_older_version_to_an_older_one(
     pair: Pair, newer: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A roll replaces members one by one: whoever is new still knows what the others speak."""
+    """In a rolling update, each new member still learns which versions the others speak."""
     both = Versions(oldest=1, newest=2)
     if newer == "dialer":
         pair.client = pair.local(1, wire=both)

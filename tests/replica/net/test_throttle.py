@@ -1,4 +1,4 @@
-"""Who sends much in vain is read slowly, and nobody else."""
+"""Only a peer that sends many useless messages is throttled."""
 
 from __future__ import annotations
 

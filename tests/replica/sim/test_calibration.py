@@ -1,4 +1,4 @@
-"""What is predicted and what the engine takes: within 15% at the median."""
+"""The predicted and the measured latency differ by at most 15% at the median."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ SEEDS = int(os.environ.get("DWCP_SIM_DIRECTED", "5"))
 
 @dataclass(frozen=True, slots=True)
 class Directed:
-    """Lives that are about one thing. In each there are so many epochs at least.
+    """Runs that focus on one scenario. Each must reach a minimum number of epochs.
 
     One epoch can answer two orders, so these are fewer than the orders.
     """

@@ -1,4 +1,4 @@
-"""An answer takes five one-way delays, and the page says what is true today."""
+"""An answer takes five one-way delays, and the page is up to date."""
 
 from __future__ import annotations
 

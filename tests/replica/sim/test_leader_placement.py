@@ -1,4 +1,4 @@
-"""Leaders that hand over to better placed members: what it brings, and that it breaks nothing."""
+"""Handing over to a better placed leader lowers latency and breaks nothing."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def predicted_ms(protocol: Protocol, sites: tuple[str, ...], leader: int) -> flo
 def test_the_lead_goes_to_where_operations_take_least(
     protocol: Protocol, sites: tuple[str, ...], way: list[int]
 ) -> None:
-    """An answer takes what is predicted, before and after; the move between is a short pause."""
+    """Latency matches the prediction before and after the hand-over, which is a short pause."""
     sim = Placing(
         protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000
     )  # fmt: skip

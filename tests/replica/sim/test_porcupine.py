@@ -1,4 +1,4 @@
-"""What our checker calls linearizable, porcupine does too: two programs that share no line."""
+"""Porcupine, an independent checker, accepts the histories that our checker accepts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Simulated lives: fixed seeds here, long campaigns by `dwcp sim campaign`."""
+"""Simulated runs with fixed seeds. For long campaigns, use `dwcp sim campaign`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ FREQUENT = {
     "messages of the next epoch were kept until it began",
     "messages were kept until their view began",
 }
-"""Rare events that happen in every third life or more often."""
+"""Rare events that happen in at least one run in three."""
 
 
 @pytest.mark.parametrize(
@@ -73,14 +73,14 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     """9, 5197: the state at the stable checkpoint was shown no more, while others waited for it.
     3439004223: a member whose log and state were damaged caught up, and asked for no state.
     2592473921: new members fetched a state of the ended epoch that nobody kept any more.
-    621630155: a primary that never saw the new members kept the admin's order back for ever.
+    621630155: a primary that never saw the new members kept the admin's order back forever.
     3104582126: a read asked of four members was answered by as many as may lie among seven.
     43895082: a liar that claimed a checkpoint was asked for it again with every answer, at once.
     4147393888: a mute member executed first what a record made final, and the checker objected.
     2374473205: the checker counted a vote that stood in memory, and nothing rested on yet.
     1477546461: a history that had begun anew above the state that a restart found was executed on.
     1477543784, 1477549554: restarted in an epoch's first view, beside a checkpoint that stood for
-    what came before, a member took no part in it; three of them waited for ever.
+    what came before, a member took no part in it; three of them waited forever.
     2747068505: a member voted in an epoch while it still fetched the state at its start.
     3574219095: the only member that an idle client knew was replaced, so that it found nobody.
     3065677483: the admin ordered seven members that trust each other, which nobody may obey.
@@ -168,7 +168,7 @@ def test_larger_clusters(n: int) -> None:
 def life_with_liars(
     strategy: str, n: int, seed: int, protocol: Protocol = "pbft"
 ) -> tuple[Report, Simulation]:
-    """A life in which the last f members lie in one way, or the first."""
+    """A run in which the last (or the first) f members lie in one way."""
     f = (n - 1) // 3
     first = 0 if seed % 2 else n - f
     liars = dict.fromkeys(range(first, first + f), strategy)
@@ -230,7 +230,7 @@ def test_a_damaged_log_makes_a_replica_mute_until_it_can_not_have_voted(tail: bo
     life = Simulation(Setting(n=4, liars={}, faults=faults).scenario(4))
     life.run()
     standing = life.hosts[2].core.standing()
-    if tail:  # it asked for an epoch in which it can not have voted, and speaks again
+    if tail:  # it asked for an epoch in which it cannot have voted, and speaks again
         assert standing.mute is None
         assert standing.epoch > 0
     else:

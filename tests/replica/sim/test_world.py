@@ -64,7 +64,7 @@ def record(view: int) -> Record:
 
 
 class Kept:
-    """A disk, and what it has told of."""
+    """A disk, and the records that it has reported."""
 
     def __init__(self, seed: int = 1) -> None:
         self.world = World(Random(seed))

@@ -1,4 +1,4 @@
-"""Roles on intervals of keys: what is not granted is refused, from one position of the log on."""
+"""Roles on key ranges: from a given log position, all access that is not granted is refused."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_what_is_granted_and_nothing_else(access: Access, operation: Any, *, all
 
 
 def test_a_right_ends_at_one_position_and_comes_back() -> None:
-    """Within one entry: what stands before the change is done, what stands behind it is not."""
+    """Within one entry, requests before the change succeed and those after it are refused."""
     driver = Driver()
     alice, bob = driver.open(), driver.open(BOB)
     put = PutRequest(b"k", b"bob")

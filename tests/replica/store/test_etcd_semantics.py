@@ -1,4 +1,4 @@
-"""What a real etcd server answered, asked of our store: every case that needs no network."""
+"""Compares our store with a real etcd's answers, for every case that needs no network."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def operations(case: Case) -> list[Case]:
 
 
 def not_yet(case: Case) -> str | None:
-    """Why a case can not run yet, or None."""
+    """Why a case cannot run yet, or None."""
     missing = {item["op"] for item in operations(case)} - set(REQUESTS) - {"sleep", "watch"}
     return "not yet: " + ", ".join(sorted(missing)) if missing else None
 

@@ -1,4 +1,4 @@
-"""Operations of every kind with random fields: whatever a client signs, execution goes on.
+"""Operations of every kind with random fields. No signed request may stop execution.
 
 All honest members execute the same entry, so one that stops the store stops the cluster.
 """

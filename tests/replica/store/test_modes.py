@@ -39,7 +39,7 @@ def genesis_of(n: int, policy: ModePolicy) -> EpochRecord:
 
 
 class Log:
-    """A store, and whoever puts entries into its log."""
+    """A store, with helpers that add entries to its log."""
 
     def __init__(self, n: int = 4, policy: ModePolicy = AUTO) -> None:
         self.genesis = genesis_of(n, policy)

@@ -33,8 +33,8 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
 def reclaim_patch(subject: Subject, found: Mapping[str, Any]) -> Object | None:
     """The merge patch that makes a claim or key Secret follow spec.storage.reclaim, or None.
 
-    With Delete it carries our owner reference, with Retain no reference of ours. It names the
-    object's resourceVersion: if the object has changed since it was read, nothing is done.
+    With Delete the object has our owner reference; with Retain it does not. The patch includes
+    the resourceVersion, so it has no effect if the object has changed since it was read.
     """
     metadata = found["metadata"]
     before = metadata.get("ownerReferences", [])

@@ -1,4 +1,4 @@
-"""What Prometheus and Grafana are told: only of metrics that there are."""
+"""The objects for Prometheus and Grafana refer only to metrics that exist."""
 
 from __future__ import annotations
 

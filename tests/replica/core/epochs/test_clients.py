@@ -1,4 +1,4 @@
-"""Clients come and go with an epoch: the same ones for every member, and nobody in between."""
+"""Clients are added and removed at an epoch boundary, the same for every member."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_a_leader_that_always_fails_causes_few_switches_in_30_days() -> None:
 
 
 def test_the_worst_adversary_causes_at_most_210_switches_in_30_days() -> None:
-    """It fails so many times, then behaves until it is forgiven, and begins anew."""
+    """It fails several times, behaves until it is forgiven, and starts again."""
 
     def switches(failures: int) -> int:
         now_ms, count, state = 0, 0, Cooldown()

@@ -443,7 +443,7 @@ def test_an_order_of_an_older_epoch_is_void() -> None:
 
 
 def recorded(talk: Conversation, kind: type[PeerMessage]) -> list[tuple[int, int, PeerMessage]]:
-    """Let a switch happen; what was sent of a kind."""
+    """Run a switch, and return the sent messages of one kind."""
     found: list[tuple[int, int, PeerMessage]] = []
     for _ in range(60):
         for source, target, message in talk.step():

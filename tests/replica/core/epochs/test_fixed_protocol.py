@@ -1,4 +1,4 @@
-"""What is forced stays until it is released, and Raft comes back only after its cool-down."""
+"""A forced protocol stays until it is released. Raft returns only after its cool-down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member's key changes with an epoch: it stays who it was, and nothing is laundered."""
+"""A member's key changes with an epoch. The member keeps its identity and any conviction."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_a_key_that_no_record_names_changes_nothing() -> None:
 
 
 def test_a_new_key_hides_no_liar() -> None:
-    """Who is proven to have lied stays barred, and stays proven, under whatever key."""
+    """A convicted member stays barred, and the proof stays valid, after a change of keys."""
     talk = served()
     talk.receive(2, 3, equivocation(talk))
     talk.wait(1000)
@@ -119,7 +119,7 @@ def test_a_replica_is_mute_in_an_epoch_whose_key_it_erased() -> None:
 
 
 def adopt_where_settled(talk: Conversation) -> None:
-    """Erase the old key of whoever is known by its next one, once a quorum is in that epoch."""
+    """Erase a member's old key once a quorum is in the epoch that lists its new key."""
     for member, replica in enumerate(talk.replicas):
         standing = replica.standing()
         following = talk.keys[member].following

@@ -149,7 +149,7 @@ def test_refreshes_on_request_wait_for_the_cooldown() -> None:
 
 @pytest.mark.parametrize("member", FOUR)
 def test_own_tail_is_not_taken_for_final(member: int) -> None:
-    """Cut off with entries that nobody else has, it hears of two epochs at once (life 505)."""
+    """Cut off with entries that nobody else has, it learns of two epochs at once (seed 505)."""
     talk = served(2)
     talk.isolate(member)
     talk.submit(member, "lost", "never")
@@ -199,7 +199,7 @@ def test_entries_above_a_start_that_is_not_held_wait_for_it() -> None:
 
 @pytest.mark.parametrize("interval", [2, 100])
 def test_all_may_be_replaced_at_once(interval: int) -> None:
-    """What the newcomers lack of the old epoch only the former members have: they are asked."""
+    """New members ask the former members for data of the old epoch that only those have."""
     talk = served(5, interval=interval)
     new = [talk.join() for _ in range(4)]
     talk.order(new)

@@ -1,4 +1,4 @@
-"""States of an ended epoch: who lacks one gets it from whoever has more, before and after crashes.
+"""A member fetches the state of an ended epoch from one that is ahead, also after crashes.
 
 The present epoch has no stable checkpoint of its own yet, so the ended one's must do.
 """
@@ -45,7 +45,7 @@ def checkpoint_shown(talk: Stateful, member: int, asked: FetchState | FetchCheck
 
 
 def loses_its_state(talk: Stateful, member: int) -> None:
-    """Down with an empty state, and a log that begins anew above a checkpoint."""
+    """Down with an empty state, and a log that restarts above a checkpoint."""
     talk.records[member] = talk.replicas[member].durable()
     talk.crash(member)
     talk.committed[member] = None
@@ -125,7 +125,7 @@ def test_sources_whose_logs_began_anew_still_show_it_after_a_restart() -> None:
 def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The checkpoint that a member aims at is kept by nobody when it asks for the parts."""
+    """No member still has the target checkpoint when its parts are requested."""
     monkeypatch.setattr("dwcp_replica.store.checkpoint_store.VIEWS_MAX", 1)
     talk = refreshed()
     loses_its_state(talk, 3)

@@ -1,4 +1,4 @@
-"""A wish becomes a signed request once the cool-down allows it, and says itself again."""
+"""A preference becomes a signed request after the cool-down, and the request is repeated."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_after_a_fail_over_the_way_back_is_longer_each_time() -> None:
 
 
 def test_who_is_pinned_to_the_first_protocol_goes_back_and_no_sooner_than_its_cool_down() -> None:
-    """Two of four are, so that the others' wishes could move the cluster to and fro for ever."""
+    """Two of four are, so that the others' wishes could move the cluster to and fro forever."""
     talk = in_raft_by_wish()
     record = talk.replicas[0].standing().record
     wish = first_protocol(talk.genesis, record)

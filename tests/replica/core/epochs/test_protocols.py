@@ -204,7 +204,7 @@ def test_every_prefix_of_the_records_resumes(member: int) -> None:
 
 
 def test_a_seal_after_an_election_shows_certificates_by_digest() -> None:
-    """The start is recovered over Raft's terms, also by who was away in the second one."""
+    """The start is recovered across Raft's terms, also by a member that missed the second one."""
     talk = served("raft", 2)
     talk.isolate(3)
     talk.hand_over(0)

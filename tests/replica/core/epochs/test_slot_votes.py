@@ -1,4 +1,4 @@
-"""Votes of the slot: one member's flood of them takes nothing away from the others."""
+"""One member's flood of slot votes does not displace the votes of others."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from replica.core.conversation import Conversation
 
 
 def test_an_answer_counts_though_another_question_followed() -> None:
-    """Else a liar that shows one start after the other keeps an honest one from its bodies."""
+    """Otherwise a liar that keeps sending new starts stops an honest member from getting bodies."""
     talk = Conversation()
     for value in "ab":
         talk.submit(0, "k", value)

@@ -65,7 +65,7 @@ def ask_all(
 
 @every_size
 def test_a_quorum_is_enough_and_less_is_not(n: int) -> None:
-    """With f members down all goes on; with one more nothing is executed, until it is back."""
+    """The cluster works with f members down. With one more down, it stops until that returns."""
     talk = Conversation(n)
     for member in range(n - faults(n), n):
         talk.crash(member)
@@ -100,7 +100,7 @@ def test_execution_is_in_order_whatever_the_network_does(n: int) -> None:
 
 @every_size
 def test_proposals_overtake_agreement_within_a_window_and_the_rest_is_batched(n: int) -> None:
-    """Several entries are under way at once, a window of them; what waits shares the next."""
+    """A window of entries is in flight at once. Waiting requests share the next entry."""
     talk = Conversation(n)
     for number in range(20):
         talk.submit(0, "k", str(number))
@@ -177,7 +177,7 @@ def test_nothing_is_proposed_above_the_high_water_mark(n: int) -> None:
 
 @every_size
 def test_votes_and_entries_below_a_stable_checkpoint_are_collected(n: int) -> None:
-    """However long it runs, what is kept for agreement stays within the window."""
+    """However long the engine runs, its consensus state stays within the window."""
     talk = Conversation(n, interval=4)
     for number in range(40):
         talk.submit(0, "k", str(number))
@@ -264,7 +264,7 @@ def test_the_timer_doubles_with_each_view_change_that_brings_nothing(n: int) -> 
 
 @every_size
 def test_a_primary_that_ignores_one_request_is_replaced(n: int) -> None:
-    """It orders what others ask, all the while; what it leaves out is oldest, and tells on it."""
+    """It keeps ordering other requests. The omitted one becomes the oldest, which exposes it."""
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     victim = ask_all(talk, "victim", "v", but=frozenset({0}))
     lose(talk, lambda to, _by, m: to == 0 and isinstance(m, Forward) and victim in m.envelopes)
@@ -283,7 +283,7 @@ def test_a_primary_that_ignores_one_request_is_replaced(n: int) -> None:
 
 @every_size
 def test_a_primary_that_censors_a_client_is_replaced(n: int) -> None:
-    """The same in simulated lives: the client's every operation is answered, in a later view.
+    """The same in simulated runs: every operation of the client is answered, in a later view.
 
     Some of these censors keep switches back instead, and nobody asks for one here.
     """

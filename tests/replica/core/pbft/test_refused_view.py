@@ -72,7 +72,7 @@ def test_a_long_run_by_a_liar_does_not_silence_a_member() -> None:
     """A member cut off for more than a window fetches from the liar, which proves the whole
     run by a commit certificate, far above the member's stable checkpoint, and then resigns. The
     member's VIEW-CHANGE shows more entries of one term than an honest member accepts, is refused
-    as "window" by all, and is resent as it is for ever: no quorum without it.
+    as "window" by all, and is resent as it is forever: no quorum without it.
     """
     stage = Stage(liar=0, interval=4, timeout_ms=2000)
     stage.lost = lambda s, t, m: 3 in (s, t)

@@ -17,6 +17,6 @@ def test_a_resigning_primary_can_not_send_one_member_far_ahead() -> None:
 
 
 def test_a_silent_primary_is_replaced_within_that_time() -> None:
-    """The measure for the test above: the same liar says nothing at all."""
+    """The baseline for the test above: the same liar stays silent."""
     stage = Stage(liar=0, timeout_ms=2000)
     assert stage.goes_on(15_000)

@@ -50,7 +50,7 @@ def test_a_member_amid_catch_up_is_heard_in_a_view_change() -> None:
     """Catch-up brings entries of view 2 without that view's election certificate (a run that ends
     below the stable checkpoint carries none, and a liar need not give any). The VIEW-CHANGE that
     the member then makes names no certificate for view 2, so every other member refuses it as
-    "election", and the same bytes are resent for ever: with one member down there is no quorum.
+    "election", and the same bytes are resent forever: with one member down there is no quorum.
     """
     talk = Lossy(interval=4)
     talk.isolate(3)
@@ -81,7 +81,7 @@ def test_a_dead_branch_does_not_silence_its_holder() -> None:
     """Member 3 holds a CC of view 1 on a branch that the primary, a liar, had shown to few; the
     start of view 2 is rightly another branch. Once a stable checkpoint lies between the fork and
     the CC, my_change() shows the branch above the checkpoint, to which it does not link: every
-    member refuses the VIEW-CHANGE as "link", for ever. (The CC is below a final entry of a later
+    member refuses the VIEW-CHANGE as "link", forever. (The CC is below a final entry of a later
     view and binds nothing: it must be left out.)
     """
     stage = Stage(liar=0, interval=4, timeout_ms=2000)
@@ -154,7 +154,7 @@ def help_with(stage: Stage, header: Header) -> None:
 
 def test_views_that_fail_do_not_push_the_log_out_of_its_window() -> None:
     """Every view adds its first entry. When several in a row fail (votes are lost for a while),
-    first entries come to lie above the high water mark; votes for them are refused for ever,
+    first entries come to lie above the high water mark; votes for them are refused forever,
     and nothing below can become final either, so that the mark never moves. No liar is needed.
     """
     talk = Lossy(interval=4)
@@ -171,7 +171,7 @@ def test_views_that_fail_do_not_push_the_log_out_of_its_window() -> None:
 def test_many_views_in_an_idle_cluster() -> None:
     """An honest log names one election certificate for each view in it, above the last stable
     checkpoint. An idle cluster whose primary changes 65 times (restarts will do) within one
-    checkpoint interval can not change its view once more: every VIEW-CHANGE of every member names
+    checkpoint interval cannot change its view once more: every VIEW-CHANGE of every member names
     more than ELECTIONS_MAX certificates and is refused as "size". No liar is needed.
     """
     talk = Conversation()

@@ -60,7 +60,7 @@ def test_two_primaries_in_a_row_are_dead() -> None:
 
 
 def test_one_voice_does_not_move_the_others() -> None:
-    """f members alone can not replace a primary that works."""
+    """f members alone cannot replace a primary that works."""
     talk = Conversation(timeout_ms=400)
     talk.isolate(3)
     talk.wait(3000)

@@ -34,7 +34,7 @@ Hear = Callable[[int, PeerMessage], None]
 
 
 class Stage(Conversation):
-    """A conversation in which one member says only what the test has it say."""
+    """A conversation in which the test scripts one member's messages."""
 
     def __init__(self, liar: int, interval: int = 100, timeout_ms: int = 400) -> None:
         super().__init__(interval=interval, timeout_ms=timeout_ms)
@@ -108,7 +108,7 @@ class Stage(Conversation):
 def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
     """The liar, once primary of view 1, shows a chain of empty entries of its own beyond the high
     water mark. It is adopted as the start; the view's first entry then lies above `high`, so that
-    every vote for it is refused as "watermark", in this view and in every later one, for ever.
+    every vote for it is refused as "watermark", in this view and in every later one, forever.
     """
     stage = Stage(liar=0, interval=4)
     empty = Batch(WALL_MS, ())
@@ -124,7 +124,7 @@ def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
 def test_a_stamp_from_the_far_future_in_a_view_change_does_not_stop_the_cluster() -> None:
     """A proposal stamped far ahead is refused as "skew", but the same entry in the liar's
     VIEW-CHANGE becomes the start of view 2 unchecked. From then on every new primary must stamp
-    its first entry as late, and every backup refuses that NEW-VIEW as "skew", for ever. (Were it
+    its first entry as late, and every backup refuses that NEW-VIEW as "skew", forever. (Were it
     accepted, agreed time would jump: every session expires and none can be opened again.)
     """
     stage = Stage(liar=0)
@@ -136,7 +136,7 @@ def test_a_stamp_from_the_far_future_in_a_view_change_does_not_stop_the_cluster(
 def test_a_first_entry_stamped_in_the_past_does_not_stop_the_cluster() -> None:
     """first_entry() does not ask that a new view's stamp is at least its predecessor's. Members
     that entered hold such an entry; a member that did not finds it "worthless" in adopt(), whose
-    rule is stricter, and refuses every later view that inherits it, for ever.
+    rule is stricter, and refuses every later view that inherits it, forever.
     """
     stage = Stage(liar=1)
     stage.submit(0, "a", "1")

@@ -1,4 +1,4 @@
-"""Cases about votes, appends and commits that nobody here wrote, put before the driver."""
+"""Runs third-party test cases for votes, appends and commits against the driver."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ class Maker:
         return found
 
     def records(self, chain: list[Entry]) -> list[Record]:
-        """What a member's disk holds that has followed every leader of this chain."""
+        """The disk contents of a member that has followed every leader of this chain."""
         found: list[Record] = []
         for certificate, at in self.elections(chain):
             found.append(ElectionRecord(certificate, at.index, at.hash, at.term))

@@ -1,4 +1,4 @@
-"""What a Raft leader saves in messages and signatures, and that nothing waits for what it saved."""
+"""A Raft leader saves messages and signatures without delaying anything."""
 
 from __future__ import annotations
 

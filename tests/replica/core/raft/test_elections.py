@@ -1,4 +1,4 @@
-"""Who is voted for, what a vote binds, and how a term passes on (epochs.md, VOTE)."""
+"""Elections: who gets a vote, what a vote promises, and how terms change (epochs.md, VOTE)."""
 
 from __future__ import annotations
 

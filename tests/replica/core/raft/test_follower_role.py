@@ -1,4 +1,4 @@
-"""What a follower takes from a leader, and what it does not (epochs.md, ACK and CERT-ACK)."""
+"""Which messages a follower accepts from a leader (epochs.md, ACK and CERT-ACK)."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ LATE = 3
 
 
 class Overtaken(Conversation):
-    """Member 3 gets so many parts from the leader; the rest, and what it fetches, waits."""
+    """Member 3 gets some parts from the leader. The rest, and its fetches, are delayed."""
 
     def __init__(self, parts: int) -> None:
         self.parts = parts

@@ -89,7 +89,7 @@ def held_back(talk: Conversation, kind: type[PeerMessage]) -> list[Message]:
 
 
 def read_when_others_have_written(talk: Conversation, late: Sequence[Message]) -> None:
-    """The leader's process stands still; when it goes on, `late` is the first that it hears."""
+    """The leader's process is paused. When it resumes, it receives `late` first."""
     talk.down.add(0)
     talk.submit(1, "a", "new")
     talk.wait(600)
