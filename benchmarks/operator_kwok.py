@@ -226,9 +226,14 @@ async def observe(
 
     def make(namespace: str, name: str) -> Reconciler:
         platform = KubePlatform(
-            Writer(api, lambda: None), Events(api, "scale"), http, metrics,
-            Settings(PodSettings("dwcp:1")), namespace, name,
-        )  # fmt: skip
+            Writer(api, lambda: None),
+            Events(api, "scale"),
+            http,
+            metrics,
+            Settings(PodSettings("dwcp:1")),
+            namespace,
+            name,
+        )
         return Reconciler(platform, http, metrics)
 
     began, there = time.monotonic(), 0

@@ -68,9 +68,12 @@ class Member:
 
     def identity(self) -> bytes:
         unsigned = Identity(
-            self.name, self._signer.public_key, hashlib.sha256(self.name.encode()).digest(),
-            bytes(64), bytes(32),
-        )  # fmt: skip
+            self.name,
+            self._signer.public_key,
+            hashlib.sha256(self.name.encode()).digest(),
+            bytes(64),
+            bytes(32),
+        )
         claim = unsigned.claim()
         mac = hmac.digest(self._token, claim, hashlib.sha256)
         shown = msgspec.structs.replace(unsigned, proof=self._signer.sign(claim), mac=mac)
@@ -98,12 +101,24 @@ class Member:
         names = [member.name for member in record.members]
         body = msgspec.json.encode(
             {
-                "name": self.name, "id": names.index(self.name), "phase": "Running",
-                "mode": "Internet", "epoch": 0, "view": 1, "active": True, "primary": names[0],
-                "role": "backup", "finalIndex": 7, "appliedIndex": 7, "stableCheckpoint": 0,
-                "stableState": None, "ready": True, "mute": None, "evidence": [],
+                "name": self.name,
+                "id": names.index(self.name),
+                "phase": "Running",
+                "mode": "Internet",
+                "epoch": 0,
+                "view": 1,
+                "active": True,
+                "primary": names[0],
+                "role": "backup",
+                "finalIndex": 7,
+                "appliedIndex": 7,
+                "stableCheckpoint": 0,
+                "stableState": None,
+                "ready": True,
+                "mute": None,
+                "evidence": [],
             }
-        )  # fmt: skip
+        )
         message = scope_of(record, record).signing_bytes("status", nonce + body)
         return body, self._signer.sign(message)
 
@@ -139,8 +154,9 @@ class World:
         self.requests += 1
         parts = request.path.split("/")
         if "namespaces" not in parts:
-            found = [o for s in self._servers.values() for k, o in s.objects.items()
-                     if k[0] == parts[-1]]  # fmt: skip
+            found = [
+                o for s in self._servers.values() for k, o in s.objects.items() if k[0] == parts[-1]
+            ]
             return web.json_response({"kind": "List", "items": found})
         # a stand-in for each namespace: its lists take as long as it has objects
         where = parts[parts.index("namespaces") + 1]
@@ -220,9 +236,14 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
 
         def make(namespace: str, name: str) -> Reconciler:
             platform = KubePlatform(
-                Writer(api, lambda: None), Events(api, "scale"), http, metrics,
-                Settings(PodSettings("dwcp:1")), namespace, name,
-            )  # fmt: skip
+                Writer(api, lambda: None),
+                Events(api, "scale"),
+                http,
+                metrics,
+                Settings(PodSettings("dwcp:1")),
+                namespace,
+                name,
+            )
             return Reconciler(platform, http, metrics)
 
         for number in range(clusters):

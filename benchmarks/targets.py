@@ -62,13 +62,22 @@ class Site:
 
 
 SITES = (
-    Site("Datacenter", "one data centre: loopback", None, "raft",
-         Target("> 10,000 ops/s, < 100 ms", 10_000, 100)),
-    Site("Hybrid", "four cities of one country", 25, "raft",
-         Target("1,000-10,000 ops/s", 1_000, 1_000)),
-    Site("Internet", "four continents", 120, "pbft",
-         Target("100-1,000 ops/s, 1-5 s", 100, 5_000)),
-)  # fmt: skip
+    Site(
+        "Datacenter",
+        "one data centre: loopback",
+        None,
+        "raft",
+        Target("> 10,000 ops/s, < 100 ms", 10_000, 100),
+    ),
+    Site(
+        "Hybrid",
+        "four cities of one country",
+        25,
+        "raft",
+        Target("1,000-10,000 ops/s", 1_000, 1_000),
+    ),
+    Site("Internet", "four continents", 120, "pbft", Target("100-1,000 ops/s, 1-5 s", 100, 5_000)),
+)
 
 
 @dataclass(frozen=True)
@@ -90,13 +99,16 @@ class Row:
         site = self.site
         apart = "-" if site.round_trip_ms is None else f"{site.round_trip_ms:g} ms"
         cells = [
-            site.mode, f"{site.name}, {site.protocol}", apart,
+            site.mode,
+            f"{site.name}, {site.protocol}",
+            apart,
             f"{self.one['p50_ms']:.1f}, {self.one['p99_ms']:.1f}",
             f"{self.many['ops_per_second']:,.0f}",
             f"{self.many['p50_ms']:.0f}, {self.many['p99_ms']:.0f}",
             str(self.one["errors"] + self.many["errors"]),
-            site.target.words, "yes" if self.met else "no",
-        ]  # fmt: skip
+            site.target.words,
+            "yes" if self.met else "no",
+        ]
         return f"| {' | '.join(cells)} |"
 
 

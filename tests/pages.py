@@ -118,10 +118,16 @@ class Page(ExitStack):
         with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal) as stdin:
             keys.write(typed.encode())
             done = subprocess.run(
-                ["bash", "-c", self._adapted(command)], cwd=self._directory, env=self.environment,
-                stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                timeout=COMMAND_S_MAX, check=False,
-            )  # fmt: skip
+                ["bash", "-c", self._adapted(command)],
+                cwd=self._directory,
+                env=self.environment,
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=COMMAND_S_MAX,
+                check=False,
+            )
         assert done.returncode == code, f"{done.args[-1]}\n{done.stdout}"
         return done.stdout
 
@@ -130,9 +136,13 @@ class Page(ExitStack):
         descriptor, name = tempfile.mkstemp(".out", dir=self._directory)
         with os.fdopen(descriptor, "wb") as out:
             process = subprocess.Popen(
-                ["bash", "-c", f"exec {self._adapted(command)}"], cwd=self._directory,
-                env=self.environment, stdin=subprocess.DEVNULL, stdout=out, stderr=out,
-            )  # fmt: skip
+                ["bash", "-c", f"exec {self._adapted(command)}"],
+                cwd=self._directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=out,
+            )
         self.callback(stop, process)
         printed = Path(name).read_text
         until(lambda: ready in printed() or process.poll() is not None, f"{ready} in {name}")

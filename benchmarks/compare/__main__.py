@@ -83,9 +83,13 @@ class Comparison:
         place = (endpoint, load, clients * together)
         if place not in self._rates:
             ran = await loads.etcd(
-                [endpoint], clients, clients * together, load=load, together=together,
+                [endpoint],
+                clients,
+                clients * together,
+                load=load,
+                together=together,
                 seconds=self.seconds,
-            )  # fmt: skip
+            )
             self._rates[place] = ran.ops_per_second
         total = int(self._rates[place] * self.seconds)
         ran = await loads.etcd(
@@ -113,8 +117,11 @@ class Comparison:
 
     async def _folded(self) -> None:
         """Put as many operations into a transaction of etcd as DWCP does into an envelope."""
-        folded = [f.folded for f in self.figures if f.system == "DWCP Datacenter"
-                  and f.clients == FOLDED_CLIENTS]  # fmt: skip
+        folded = [
+            f.folded
+            for f in self.figures
+            if f.system == "DWCP Datacenter" and f.clients == FOLDED_CLIENTS
+        ]
         together = max(2, min(128, round(folded[-1]))) if folded else 32
         work = self._etcd(self.etcd.endpoints[0], "puts", 16, together)
         await self.load("etcd", f"transactions of {together} puts", 16, work)

@@ -69,10 +69,18 @@ async def measured(system: System, load: str, clients: int, work: Any) -> Figure
     thousands = max(ran.operations, 1) / 1000
     waited = None if after is None or fsyncs is None else round((after - fsyncs) / thousands, 2)
     return Figure(
-        system.name, load, clients, round(ran.ops_per_second, 1), ran.p50_ms, ran.p99_ms,
-        ran.errors, round(cpu / thousands, 4),
-        round((children_cpu_s() - mine) / thousands, 4), waited, round(ran.folded, 1),
-    )  # fmt: skip
+        system.name,
+        load,
+        clients,
+        round(ran.ops_per_second, 1),
+        ran.p50_ms,
+        ran.p99_ms,
+        ran.errors,
+        round(cpu / thousands, 4),
+        round((children_cpu_s() - mine) / thousands, 4),
+        waited,
+        round(ran.folded, 1),
+    )
 
 
 def children_cpu_s() -> float:
@@ -102,31 +110,61 @@ async def program(*command: str | Path, seconds: float) -> str:
 async def dwcp(directory: Path, clients: int, seconds: float, *more: str) -> Ran:
     """`dwcp bench write`. By default, its client batches pending operations into envelopes."""
     text = await program(
-        sys.executable, "-c", "from dwcp_cli import main; main()", "bench", "write",
-        "--clients", str(clients), "--value-bytes", str(VALUE_BYTES), "--seconds", str(seconds),
-        "--warmup", str(WARMUP_S), "--keys", str(KEYS), "--data", str(directory), "-o", "json",
-        *more, seconds=seconds + 60,
-    )  # fmt: skip
+        sys.executable,
+        "-c",
+        "from dwcp_cli import main; main()",
+        "bench",
+        "write",
+        "--clients",
+        str(clients),
+        "--value-bytes",
+        str(VALUE_BYTES),
+        "--seconds",
+        str(seconds),
+        "--warmup",
+        str(WARMUP_S),
+        "--keys",
+        str(KEYS),
+        "--data",
+        str(directory),
+        "-o",
+        "json",
+        *more,
+        seconds=seconds + 60,
+    )
     found = json.loads(text)
     # the servers worked while warming up, too
     operations = found["ops_per_second"] * (seconds + WARMUP_S)
     return Ran(
-        operations, found["ops_per_second"], found["p50_ms"], found["p99_ms"], found["errors"],
+        operations,
+        found["ops_per_second"],
+        found["p50_ms"],
+        found["p99_ms"],
+        found["errors"],
         found["operations_per_envelope"],
-    )  # fmt: skip
+    )
 
 
 async def processes(kind: str, target: Path | str, clients: int, seconds: float) -> Ran:
     """Client processes of `kind` (callers.py), which all begin at the same time."""
     text = await program(
-        sys.executable, "-m", "compare.callers", kind, target, str(clients), str(seconds),
+        sys.executable,
+        "-m",
+        "compare.callers",
+        kind,
+        target,
+        str(clients),
+        str(seconds),
         seconds=seconds + 120,
-    )  # fmt: skip
+    )
     found = json.loads(text)
     return Ran(
-        found["operations"], found["operations"] / seconds, found["p50_ms"], found["p99_ms"],
+        found["operations"],
+        found["operations"] / seconds,
+        found["p50_ms"],
+        found["p99_ms"],
         found["errors"],
-    )  # fmt: skip
+    )
 
 
 ETCD: Final = {
@@ -144,9 +182,14 @@ WATCHED_PUTS: Final = 100
 
 
 async def etcd(
-    endpoints: Sequence[str], clients: int, total: int, *, load: str = "puts", together: int = 1,
+    endpoints: Sequence[str],
+    clients: int,
+    total: int,
+    *,
+    load: str = "puts",
+    together: int = 1,
     seconds: float,
-) -> Ran:  # fmt: skip
+) -> Ran:
     """etcd's own `benchmark`, which runs to a total; or transactions of several puts."""
     kind = ETCD[load]
     if together > 1:
@@ -168,10 +211,17 @@ async def _benchmark(
     endpoints: Sequence[str], clients: int, kind: Sequence[str], seconds: float
 ) -> str:
     return await program(
-        ensure("etcd") / "benchmark", "--endpoints", ",".join(endpoints), "--conns",
-        str(min(clients, 64)), "--clients", str(clients), "--precise", *kind,
+        ensure("etcd") / "benchmark",
+        "--endpoints",
+        ",".join(endpoints),
+        "--conns",
+        str(min(clients, 64)),
+        "--clients",
+        str(clients),
+        "--precise",
+        *kind,
         seconds=seconds * 6 + 60,
-    )  # fmt: skip
+    )
 
 
 def _ran(text: str, total: int, together: int) -> Ran:
@@ -209,9 +259,12 @@ async def comet(cluster: Comet, clients: int, seconds: float) -> Ran:
             await socket.close()
     latencies = load.latencies
     return Ran(
-        latencies.count * (seconds + WARMUP_S) / seconds, latencies.count / seconds,
-        latencies.percentile_ms(50), latencies.percentile_ms(99), load.errors,
-    )  # fmt: skip
+        latencies.count * (seconds + WARMUP_S) / seconds,
+        latencies.count / seconds,
+        latencies.percentile_ms(50),
+        latencies.percentile_ms(99),
+        load.errors,
+    )
 
 
 class _CometLoad:

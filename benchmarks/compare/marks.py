@@ -47,8 +47,9 @@ def _rows(figures: Sequence[Figure], folder: Path) -> Iterator[tuple[str, float 
         yield f"`dwcp bench`, {clients} clients / etcd's", rate("puts", clients, ours), "1.2"
     yield (
         "64 client processes / 64 Python clients of etcd",
-        rate("puts of client processes", 64, ours), "0.7",
-    )  # fmt: skip
+        rate("puts of client processes", 64, ours),
+        "0.7",
+    )
     lone = [f.cpu_s_per_1000 / REPLICAS for f in _of(figures, (ours, "puts", 1))]
     cost_ms = median(lone) if lone else None
     yield "processor time of a lone write for each replica, ms", cost_ms, "at most 1"
@@ -62,9 +63,11 @@ def _rows(figures: Sequence[Figure], folder: Path) -> Iterator[tuple[str, float 
 
 
 def ratio(
-    figures: Sequence[Figure], ours: tuple[str, str, int], theirs: tuple[str, str, int],
+    figures: Sequence[Figure],
+    ours: tuple[str, str, int],
+    theirs: tuple[str, str, int],
     field: str = "ops_per_second",
-) -> float | None:  # fmt: skip
+) -> float | None:
     """The median over the rounds of one figure by another; each is a system, load and clients."""
     pairs = zip(_of(figures, ours), _of(figures, theirs), strict=False)
     found = [(getattr(one, field), getattr(other, field)) for one, other in pairs]

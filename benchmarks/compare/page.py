@@ -23,8 +23,15 @@ def medians(figures: Sequence[Figure]) -> list[dict[str, Any]]:
         same = [f for f in figures if (f.system, f.load, f.clients) == (name, load, clients)]
         row: dict[str, Any] = {"system": name, "load": load, "clients": clients}
         row["rounds"] = len(same)
-        for field in ("ops_per_second", "p50_ms", "p99_ms", "cpu_s_per_1000",
-                      "client_cpu_s_per_1000", "fsyncs_per_1000", "folded"):  # fmt: skip
+        for field in (
+            "ops_per_second",
+            "p50_ms",
+            "p99_ms",
+            "cpu_s_per_1000",
+            "client_cpu_s_per_1000",
+            "fsyncs_per_1000",
+            "folded",
+        ):
             values = [value for f in same if (value := getattr(f, field)) is not None]
             row[field] = round(median(values), 3) if values else None
         row["errors"] = sum(f.errors for f in same)
@@ -34,16 +41,34 @@ def medians(figures: Sequence[Figure]) -> list[dict[str, Any]]:
 
 def table(figures: Sequence[Figure]) -> list[str]:
     """All medians."""
-    head = ["system", "load", "clients", "operations/s", "p50 ms", "p99 ms", "errors",
-            "server CPU-s per 1,000", "client CPU-s per 1,000", "fsyncs per 1,000",
-            "operations in an envelope or transaction"]  # fmt: skip
+    head = [
+        "system",
+        "load",
+        "clients",
+        "operations/s",
+        "p50 ms",
+        "p99 ms",
+        "errors",
+        "server CPU-s per 1,000",
+        "client CPU-s per 1,000",
+        "fsyncs per 1,000",
+        "operations in an envelope or transaction",
+    ]
     lines = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
     for row in medians(figures):
         cells = [
-            row["system"], row["load"], row["clients"], f"{row['ops_per_second']:,.0f}",
-            row["p50_ms"], row["p99_ms"], row["errors"], row["cpu_s_per_1000"],
-            row["client_cpu_s_per_1000"], row["fsyncs_per_1000"], row["folded"],
-        ]  # fmt: skip
+            row["system"],
+            row["load"],
+            row["clients"],
+            f"{row['ops_per_second']:,.0f}",
+            row["p50_ms"],
+            row["p99_ms"],
+            row["errors"],
+            row["cpu_s_per_1000"],
+            row["client_cpu_s_per_1000"],
+            row["fsyncs_per_1000"],
+            row["folded"],
+        ]
         lines.append("| " + " | ".join(map(_or_dash, cells)) + " |")
     return lines
 

@@ -87,9 +87,12 @@ class Dwcp(Cluster):
     """Four replicas, and the directory that its client reads."""
 
     def __init__(
-        self, place: Path, protocol: Literal["raft", "pbft"], trust: Trust = "Byzantine",
+        self,
+        place: Path,
+        protocol: Literal["raft", "pbft"],
+        trust: Trust = "Byzantine",
         members: int = 4,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         self.protocol = protocol
         self._trust = trust
@@ -130,9 +133,22 @@ class Dwcp(Cluster):
         code = "from dwcp_cli import main; main()"
         self._start(
             self._place / "proxy.log",
-            [sys.executable, "-c", code, "migrate", "proxy", "--from", source, "--data",
-             self.directory, "--listen", address, "--control", control],
-        )  # fmt: skip
+            [
+                sys.executable,
+                "-c",
+                code,
+                "migrate",
+                "proxy",
+                "--from",
+                source,
+                "--data",
+                self.directory,
+                "--listen",
+                address,
+                "--control",
+                control,
+            ],
+        )
         return address, f"http://{control}"
 
     def kill(self) -> None:
@@ -164,14 +180,30 @@ class Etcd(Cluster):
         pids = [
             self._start(
                 self._place / f"m{n}.log",
-                [program, "--name", f"m{n}", "--data-dir", self._place / f"m{n}",
-                 "--listen-peer-urls", peers[n], "--initial-advertise-peer-urls", peers[n],
-                 "--listen-client-urls", clients[n], "--advertise-client-urls", clients[n],
-                 "--initial-cluster", together, "--log-level", "error",
-                 "--quota-backend-bytes", str(8 * 1024**3)],
+                [
+                    program,
+                    "--name",
+                    f"m{n}",
+                    "--data-dir",
+                    self._place / f"m{n}",
+                    "--listen-peer-urls",
+                    peers[n],
+                    "--initial-advertise-peer-urls",
+                    peers[n],
+                    "--listen-client-urls",
+                    clients[n],
+                    "--advertise-client-urls",
+                    clients[n],
+                    "--initial-cluster",
+                    together,
+                    "--log-level",
+                    "error",
+                    "--quota-backend-bytes",
+                    str(8 * 1024**3),
+                ],
             )
             for n in range(3)
-        ]  # fmt: skip
+        ]
         self.endpoints = clients
         await eventually(f"{clients[0]}/health", lambda text: '"health":"true"' in text)
         about = "3 members, fsync on"
@@ -194,17 +226,32 @@ class Comet(Cluster):
         """Raises AssertionError when they are not ready in time."""
         program = ensure("cometbft") / "cometbft"
         done = subprocess.run(
-            [program, "testnet", "--v", "4", "--o", self._place, "--starting-ip-address",
-             "127.0.0.1", "--populate-persistent-peers=false"],
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            [
+                program,
+                "testnet",
+                "--v",
+                "4",
+                "--o",
+                self._place,
+                "--starting-ip-address",
+                "127.0.0.1",
+                "--populate-persistent-peers=false",
+            ],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         p2p = [free_port() for _ in range(4)]
         ids = [
-            subprocess.run([program, "show-node-id", "--home", self._place / f"node{n}"],
-                           capture_output=True, text=True, check=True).stdout.strip()
+            subprocess.run(
+                [program, "show-node-id", "--home", self._place / f"node{n}"],
+                capture_output=True,
+                text=True,
+                check=True,
+            ).stdout.strip()
             for n in range(4)
-        ]  # fmt: skip
+        ]
         peers = ",".join(f"{i}@127.0.0.1:{p}" for i, p in zip(ids, p2p, strict=True))
         pids = []
         for n in range(4):
@@ -212,11 +259,25 @@ class Comet(Cluster):
             self.rpc.append(f"127.0.0.1:{rpc}")
             home = self._place / f"node{n}"
             _configure(home / "config" / "config.toml", peers)
-            pids.append(self._start(
-                self._place / f"node{n}.log",
-                [program, "start", "--home", home, "--proxy_app", "kvstore", "--log_level", "error",
-                 "--rpc.laddr", f"tcp://127.0.0.1:{rpc}", "--p2p.laddr", f"tcp://127.0.0.1:{p2p[n]}"],
-            ))  # fmt: skip
+            pids.append(
+                self._start(
+                    self._place / f"node{n}.log",
+                    [
+                        program,
+                        "start",
+                        "--home",
+                        home,
+                        "--proxy_app",
+                        "kvstore",
+                        "--log_level",
+                        "error",
+                        "--rpc.laddr",
+                        f"tcp://127.0.0.1:{rpc}",
+                        "--p2p.laddr",
+                        f"tcp://127.0.0.1:{p2p[n]}",
+                    ],
+                )
+            )
         await eventually(
             f"http://{self.rpc[0]}/status",
             lambda text: int(json.loads(text)["result"]["sync_info"]["latest_block_height"]) >= 1,
@@ -237,14 +298,22 @@ def _configure(path: Path, peers: str) -> None:
     """
     text = path.read_text()
     for name, value in {
-        "persistent_peers": f'"{peers}"', "addr_book_strict": "false",
-        "allow_duplicate_ip": "true", "timeout_commit": '"0s"', "skip_timeout_commit": "true",
+        "persistent_peers": f'"{peers}"',
+        "addr_book_strict": "false",
+        "allow_duplicate_ip": "true",
+        "timeout_commit": '"0s"',
+        "skip_timeout_commit": "true",
         "create_empty_blocks": "false",
-        "peer_gossip_sleep_duration": '"2ms"', "flush_throttle_timeout": '"1ms"',
-        "send_rate": "104857600", "recv_rate": "104857600",
-        "size": "50000", "cache_size": "100000", "max_subscription_clients": "2000",
-        "max_subscriptions_per_client": "2000", "pprof_laddr": '""',
-    }.items():  # fmt: skip
+        "peer_gossip_sleep_duration": '"2ms"',
+        "flush_throttle_timeout": '"1ms"',
+        "send_rate": "104857600",
+        "recv_rate": "104857600",
+        "size": "50000",
+        "cache_size": "100000",
+        "max_subscription_clients": "2000",
+        "max_subscriptions_per_client": "2000",
+        "pprof_laddr": '""',
+    }.items():
         text = re.sub(rf"^{name} = .*$", f"{name} = {value}", text, flags=re.MULTILINE)
     path.write_text(text)
 

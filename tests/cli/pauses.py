@@ -9,11 +9,22 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-EVENTS: Final = frozenset({
-    "running", "handed-over", "hand-over-timed-out", "stopped", "fault",
-    "view-change", "stepped-down", "view-entered", "epoch-sealed", "epoch-entered",
-    "state-transfer", "state-transferred",
-})  # fmt: skip
+EVENTS: Final = frozenset(
+    {
+        "running",
+        "handed-over",
+        "hand-over-timed-out",
+        "stopped",
+        "fault",
+        "view-change",
+        "stepped-down",
+        "view-entered",
+        "epoch-sealed",
+        "epoch-entered",
+        "state-transfer",
+        "state-transferred",
+    }
+)
 """Log events of members that can stop or delay writes."""
 BEFORE_S: Final = 2.0
 """How long before a pause an event is still shown beside it."""

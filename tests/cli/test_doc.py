@@ -37,9 +37,13 @@ class Sessions:
 
     def run(self, *arguments: str, code: int = 0) -> str:
         done = subprocess.run(
-            [*self.command, *arguments], capture_output=True, text=True, timeout=60, check=False,
+            [*self.command, *arguments],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
             env=self.environment,
-        )  # fmt: skip
+        )
         assert done.returncode == code, (arguments, done.returncode, done.stdout, done.stderr)
         return done.stdout
 

@@ -13,10 +13,23 @@ import pytest
 from dwcp_cli.group import COMMANDS
 
 SLOW: Final = {
-    "aiohttp", "celpy", "cryptography", "dwcp_operator", "dwcp_replica", "grpc", "kopf",
-    "kubernetes", "lmdb", "prometheus_client", "psutil", "pydantic", "sqlite3", "uvloop", "yaml",
+    "aiohttp",
+    "celpy",
+    "cryptography",
+    "dwcp_operator",
+    "dwcp_replica",
+    "grpc",
+    "kopf",
+    "kubernetes",
+    "lmdb",
+    "prometheus_client",
+    "psutil",
+    "pydantic",
+    "sqlite3",
+    "uvloop",
+    "yaml",
     "opentelemetry",
-}  # fmt: skip
+}
 """Packages that take 10 ms to 1 s to import. The others (asyncio, click, msgspec, PyNaCl and
 websockets) take 150 ms together, and every command that talks to a cluster needs them."""
 KEYS: Final = ("put", "get", "del", "watch", "lease", "bench")

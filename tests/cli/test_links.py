@@ -19,9 +19,10 @@ def said(record: EpochRecord, rtt_us: int | None, *, silent: int | None = None) 
     for number, name in enumerate(names):
         peers = tuple(PeerView(other, rtt_us=rtt_us) for other in names if other != name)
         modes = ModesView(
-            decided="Internet", network=NetworkView(rtt_us),
+            decided="Internet",
+            network=NetworkView(rtt_us),
             commit_ms=9.0 if number == 0 else None,
-        )  # fmt: skip
+        )
         found[name] = StatusView(
             name=name, mode="Internet", protocol="pbft", primary=names[0], peers=peers, modes=modes
         )

@@ -148,9 +148,15 @@ class LoopbackMember:
 
     def reply(self, outcome: Outcome) -> Reply:
         unsigned = Reply(
-            outcome.request, outcome.index, outcome.revision, outcome.results, 0, 1, self.me,
+            outcome.request,
+            outcome.index,
+            outcome.revision,
+            outcome.results,
+            0,
+            1,
+            self.me,
             bytes(64),
-        )  # fmt: skip
+        )
         if self.alter is not None:
             unsigned = self.alter(unsigned)
         return self.cluster.members.sign(unsigned)
@@ -160,9 +166,13 @@ class Loopback:
     """Starts the members; `genesis` names their addresses."""
 
     def __init__(
-        self, wall_ms: int, *, fast_reads: bool = False, others: tuple[str, ...] = (),
+        self,
+        wall_ms: int,
+        *,
+        fast_reads: bool = False,
+        others: tuple[str, ...] = (),
         host: str = "127.0.0.1",
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.host = host
         self.members = Members(fast_reads=fast_reads, others=others)
         self.wall_ms = wall_ms

@@ -43,8 +43,11 @@ class Cluster:
     def dwcp(self, command: str, *arguments: str) -> str:
         done = subprocess.run(
             [*DWCP, *command.split(), "--data", str(self.root), *arguments],
-            capture_output=True, text=True, timeout=110, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=110,
+            check=False,
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -52,8 +55,12 @@ class Cluster:
         """A line for the gateway's file of users."""
         return subprocess.run(
             [*DWCP, "gateway-user", name, "--client", "default"],
-            input=f"{password}\n", capture_output=True, text=True, check=True, timeout=60,
-        ).stdout  # fmt: skip
+            input=f"{password}\n",
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=60,
+        ).stdout
 
     def kill(self, member: str, number: int = signal.SIGKILL) -> None:
         """Its supervisor starts it again."""
@@ -109,11 +116,18 @@ def start_gateway(cluster: Cluster, *options: str) -> tuple[subprocess.Popen[str
     port = free_port()
     process = subprocess.Popen(
         [
-            *DWCP, "gateway", "--data", str(cluster.root), "--listen", f"127.0.0.1:{port}",
+            *DWCP,
+            "gateway",
+            "--data",
+            str(cluster.root),
+            "--listen",
+            f"127.0.0.1:{port}",
             *options,
         ],
-        stdout=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"},
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        text=True,
+        env={**os.environ, "PYTHONUNBUFFERED": "1"},
+    )
     assert process.stdout is not None
     for line in process.stdout:
         if (address := console_in(line)) is not None:

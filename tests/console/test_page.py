@@ -33,9 +33,14 @@ KEYS = {
 
 
 def test_a_lost_member_is_shown_at_once_and_what_to_do(
-    page: Page, console: str, cluster: Cluster, load: None, axe: Check, picture: Keep,
+    page: Page,
+    console: str,
+    cluster: Cluster,
+    load: None,
+    axe: Check,
+    picture: Keep,
     tell: Callable[[str], None],
-) -> None:  # fmt: skip
+) -> None:
     page.goto(console)
     shown_ms = page.evaluate("""async () => {
         while (!document.querySelector(".members")) await new Promise(requestAnimationFrame);

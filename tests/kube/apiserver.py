@@ -95,9 +95,10 @@ class ApiServer:
         items = [
             found
             for (plural, namespace, _), found in sorted(self.objects.items())
-            if plural == place[0] and place[1] in ("", namespace)
+            if plural == place[0]
+            and place[1] in ("", namespace)
             and wanted.items() <= found["metadata"].get("labels", {}).items()
-        ]  # fmt: skip
+        ]
         return web.json_response({"kind": "List", "items": items})
 
     def _create(self, place: tuple[str, str, str], body: Object) -> web.Response:

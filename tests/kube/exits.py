@@ -121,9 +121,12 @@ class ExitWatch:
                 _PODS,
             ]
             self._process = subprocess.Popen(
-                command, text=True, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+                command,
+                text=True,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
                 env={**os.environ, **self.sandbox.environment()},
-            )  # fmt: skip
+            )
             assert self._process.stdout is not None
             with self._process:
                 for line in self._process.stdout:

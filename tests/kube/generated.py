@@ -13,9 +13,14 @@ Schema = dict[str, Any]
 SPEC: Schema = crds.schema()["properties"]["spec"]
 
 scalars = st.one_of(
-    st.none(), st.booleans(), st.integers(-5, 70), st.floats(allow_nan=False, width=16),
-    st.text(alphabet="a1-Z. é\n", max_size=8), st.just([]), st.just({}),
-)  # fmt: skip
+    st.none(),
+    st.booleans(),
+    st.integers(-5, 70),
+    st.floats(allow_nan=False, width=16),
+    st.text(alphabet="a1-Z. é\n", max_size=8),
+    st.just([]),
+    st.just({}),
+)
 
 
 GOOD: dict[str, list[Any]] = {
@@ -83,8 +88,9 @@ def objects(schema: Schema, fields_max: int = 3) -> st.SearchStrategy[dict[str, 
     fields = {name: values(child, name) for name, child in schema["properties"].items()}
     others = st.lists(
         st.sampled_from(sorted(fields.keys() - required) or sorted(fields)),
-        max_size=fields_max, unique=True,
-    )  # fmt: skip
+        max_size=fields_max,
+        unique=True,
+    )
 
     @st.composite
     def written(draw: st.DrawFn) -> dict[str, Any]:

@@ -42,9 +42,14 @@ def platform_of(
     image: str = "dwcp:1",
 ) -> KubePlatform:
     return KubePlatform(
-        Writer(api, require), Events(api, "test"), http, OperatorMetrics(),
-        Settings(PodSettings(image)), "shop", "demo",
-    )  # fmt: skip
+        Writer(api, require),
+        Events(api, "test"),
+        http,
+        OperatorMetrics(),
+        Settings(PodSettings(image)),
+        "shop",
+        "demo",
+    )
 
 
 def reconciler(

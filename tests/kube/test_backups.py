@@ -77,10 +77,11 @@ def test_a_backup_under_load_begins_another_cluster(
     assert second.get("before") == "backup"
     second.put("after", "restore")
     reliability.note(
-        "cluster lost, begun again from a backup", None,
+        "cluster lost, begun again from a backup",
+        None,
         f"nothing that was acknowledged before the backup began is missing; Available after "
         f"{seconds:.0f} s",
-    )  # fmt: skip
+    )
     sandbox.wait_until(lambda: served(second), 30)
     assert "Restored" in second.events()
 

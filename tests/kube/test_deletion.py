@@ -14,9 +14,16 @@ from sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 KINDS = (
-    "pods", "persistentvolumeclaims", "services", "serviceaccounts", "secrets", "configmaps",
-    "poddisruptionbudgets", "networkpolicies", "endpointslices",
-)  # fmt: skip
+    "pods",
+    "persistentvolumeclaims",
+    "services",
+    "serviceaccounts",
+    "secrets",
+    "configmaps",
+    "poddisruptionbudgets",
+    "networkpolicies",
+    "endpointslices",
+)
 
 
 def left(sandbox: Sandbox, namespace: str, name: str) -> dict[str, list[str]]:

@@ -72,9 +72,19 @@ def user(cluster: Cluster, key: str, *value: str, kind: str = "known") -> str:
     """Write if there is a value, and read, in JSON, through the gateways' Service."""
     where = f"guarded-gateway.{cluster.namespace}.svc:2379"
     return cluster.sandbox.kubectl(
-        "exec", f"{cluster.name}-app", cluster.where, "--", "python", "-c", CALL, where, kind, key,
-        *value, timeout_s=40,
-    ).strip()  # fmt: skip
+        "exec",
+        f"{cluster.name}-app",
+        cluster.where,
+        "--",
+        "python",
+        "-c",
+        CALL,
+        where,
+        kind,
+        key,
+        *value,
+        timeout_s=40,
+    ).strip()
 
 
 def test_members_speak_tls_and_a_client_pins_their_certificates(cluster: Cluster) -> None:
@@ -103,10 +113,12 @@ def test_people_with_passwords_may_what_their_own_clients_may(cluster: Cluster) 
     people = {"users": f"ann:default:{hash_password('secret')}\n*:web:\n"}
     cluster.sandbox.apply(
         {
-            "apiVersion": "v1", "kind": "Secret", "stringData": people,
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "stringData": people,
             "metadata": {"name": "people", "namespace": cluster.namespace},
         }
-    )  # fmt: skip
+    )
     wanted = {"gateway": {"users": {"secretName": "people", "clients": ["default"]}}}
     words = ("patch", f"dwcpcluster/{cluster.name}", cluster.where, "--type=merge")
     cluster.sandbox.kubectl(*words, f"--patch={json.dumps({'spec': wanted})}")

@@ -71,9 +71,10 @@ def test_pods_that_stay_pending_and_a_killed_operator_only_delay_a_growth(
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note(
-        "scaled from 4 to 7, Pods pending, operator killed, under load", load.result,
+        "scaled from 4 to 7, Pods pending, operator killed, under load",
+        load.result,
         f"{seconds:.0f} s once Pods found a node",
-    )  # fmt: skip
+    )
 
 
 def pending(cluster: Cluster, count: int) -> str:
@@ -96,9 +97,10 @@ def test_an_api_server_that_is_away_only_delays_a_growth(
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note(
-        "scaled from 7 to 10, API server away on the way, under load", load.result,
+        "scaled from 7 to 10, API server away on the way, under load",
+        load.result,
         f"{seconds:.0f} s after it was started again; {AWAY_S:.0f} s away",
-    )  # fmt: skip
+    )
     assert load.result.pause_ms < PAUSE_MS_MAX
 
 

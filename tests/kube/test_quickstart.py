@@ -51,8 +51,14 @@ def test_the_columns_say_where_it_stands(cluster: Cluster) -> None:
     assert header.split()[:7] == ["NAME", "READY", "STATUS", "MODE", "EPOCH", "VIEW", "PRIMARY"]
     status = cluster.status()
     assert row.split()[:7] == [
-        "quickstart", "4/4", "Healthy", "Datacenter", "1", str(status["view"]), status["primary"]
-    ]  # fmt: skip
+        "quickstart",
+        "4/4",
+        "Healthy",
+        "Datacenter",
+        "1",
+        str(status["view"]),
+        status["primary"],
+    ]
     wide = cluster.sandbox.kubectl("get", "dwcpclusters", cluster.where, "--output=wide")
     assert "ms to a quorum, below 4 ms" in wide
 
@@ -169,9 +175,12 @@ def console(cluster: Cluster, image: str) -> Iterator[str]:
 
 
 def test_the_console_allows_what_kubernetes_allows(
-    cluster: Cluster, console: str, page: Page, axe: Callable[[Page], None],
+    cluster: Cluster,
+    console: str,
+    page: Page,
+    axe: Callable[[Page], None],
     picture: Callable[[Page, str], None],
-) -> None:  # fmt: skip
+) -> None:
     """A user gets one right after the other, and loses them again."""
     sandbox, name = cluster.sandbox, f"{cluster.namespace}/{cluster.name}"
 
@@ -213,11 +222,18 @@ def test_the_console_allows_what_kubernetes_allows(
     web_console.grant(cluster, "back-up", "--verb=create", "--resource=dwcpbackups")
     web_console.grant(cluster, "change", "--verb=patch", "--resource=dwcpclusters")
     size = {"requests": {"storage": "1Gi"}}
-    sandbox.apply({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": {"name": "backups", "namespace": cluster.namespace},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": size, "storageClassName": "none"},
-    })  # fmt: skip
+    sandbox.apply(
+        {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "backups", "namespace": cluster.namespace},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "resources": size,
+                "storageClassName": "none",
+            },
+        }
+    )
     wait_for(200, "preview", mode)
     page.reload()
     apply(preview(page, "Back up", "backups"), "The backup is requested")

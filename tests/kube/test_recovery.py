@@ -50,6 +50,7 @@ def test_a_lost_quorum_is_recovered_by_naming_what_may_be_lost(
     rescued.put("after", "the loss")
     assert LOSS in rescued.dwcp("verify-chain"), "all its members have signed what may be lost"
     reliability.note(
-        "quorum lost for good, begun again from the survivors", None,
+        "quorum lost for good, begun again from the survivors",
+        None,
         f"Available {seconds:.0f} s after the loss; the genesis says what may be lost",
-    )  # fmt: skip
+    )

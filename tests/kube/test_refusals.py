@@ -69,9 +69,13 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
     assert "part of the cluster's genesis" in refuse(*patch, '{"spec":{"fastReads":true}}')
     # Removing the field first is no way around it.
     assert "genesis" in refuse(
-        "patch", "dwcpcluster", "fixed", "--type=json", "--patch",
+        "patch",
+        "dwcpcluster",
+        "fixed",
+        "--type=json",
+        "--patch",
         '[{"op":"replace","path":"/spec/fastReads","value":true}]',
-    )  # fmt: skip
+    )
     assert "volumes cannot shrink" in refuse(*patch, '{"spec":{"storage":{"size":"500Mi"}}}')
     assert "cannot be changed" in refuse(*patch, '{"spec":{"trust":"Crash"}}')
 
@@ -80,8 +84,7 @@ def generated(count: int) -> list[dict[str, Any]]:
     """Resources as tests/operator/test_generated.py plans them, each under a name of its own."""
     made: list[dict[str, Any]] = []
 
-    @settings(max_examples=count, phases=[Phase.generate],
-              suppress_health_check=list(HealthCheck))  # fmt: skip
+    @settings(max_examples=count, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
     @given(spec=specs)
     def collect(spec: dict[str, Any]) -> None:
         made.append(
@@ -107,8 +110,11 @@ def test_what_the_api_server_takes_the_operator_understands(
         [*sandbox.enter, str(sandbox.programs / "kubectl"), *words],
         input=json.dumps({"apiVersion": "v1", "kind": "List", "items": resources}),
         env={**os.environ, **sandbox.environment()},
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     taken = json_documents(done.stdout)
     refused = set(re.findall(r'"(generated\d+)" is invalid', done.stderr))
     assert len(taken) + len(refused) == len(resources), done.stderr[-2000:]

@@ -22,11 +22,14 @@ def installed(cluster: Cluster, image: str) -> Iterator[str]:
     literals = [f"--from-literal={name}={data.decode()}" for name, data in files.items()]
     sandbox.kubectl("create", "secret", "generic", "console-tls", cluster.where, *literals)
     manifest = sandbox.helm(
-        "template", "web", ROOT / "charts" / "dwcp-operator", cluster.where,
+        "template",
+        "web",
+        ROOT / "charts" / "dwcp-operator",
+        cluster.where,
         "--show-only=templates/console.yaml",
         "--set=console.enabled=true,console.tlsSecret=console-tls,image.pullPolicy=Never",
         f"--set-string=image.repository={repository},image.tag={tag}",
-    )  # fmt: skip
+    )
     sandbox.kubectl("apply", "--filename=-", stdin=manifest)
     try:
         sandbox.wait("deployment/web-console", "--for=condition=Available", cluster.where)

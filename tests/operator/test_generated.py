@@ -122,10 +122,21 @@ class World:
 
 def report(primary: str) -> Report:
     return Report(
-        epoch=0, view=0, active=True, primary=primary, mode="Internet", role="backup",
-        final_index=1, applied_index=1, stable_checkpoint=0, stable_state="", ready=True,
-        mute=None, evidence=(), seen_at="",
-    )  # fmt: skip
+        epoch=0,
+        view=0,
+        active=True,
+        primary=primary,
+        mode="Internet",
+        role="backup",
+        final_index=1,
+        applied_index=1,
+        stable_checkpoint=0,
+        stable_state="",
+        ready=True,
+        mute=None,
+        evidence=(),
+        seen_at="",
+    )
 
 
 def settled(wanted: Desired) -> World:
@@ -143,16 +154,20 @@ def settled(wanted: Desired) -> World:
 
 def check_objects(subject: Subject) -> None:
     made = [
-        network.members_service(subject), network.client_service(subject),
-        network.network_policy(subject), network.account(subject),
-        budget.disruption_budget(subject, 0), monitoring.pod_monitor(subject),
-        monitoring.prometheus_rule(subject), monitoring.dashboard(subject),
+        network.members_service(subject),
+        network.client_service(subject),
+        network.network_policy(subject),
+        network.account(subject),
+        budget.disruption_budget(subject, 0),
+        monitoring.pod_monitor(subject),
+        monitoring.prometheus_rule(subject),
+        monitoring.dashboard(subject),
         *(storage.claim(subject, m, "ReadWriteOnce") for m in subject.members),
         *(
             pod(subject, m, PodSettings("dwcp:1"), subject.cluster.template, with_token=True)
             for m in subject.members
         ),
-    ]  # fmt: skip
+    ]
     asked = subject.cluster.spec.gateway
     if asked is not None:
         made += [gateway.service(subject), gateway.disruption_budget(subject)]
@@ -221,12 +236,25 @@ def test_every_resource_is_refused_with_a_sentence_or_made(tell: Callable[[str],
 def test_the_world_above_knows_every_step_that_a_running_cluster_can_meet() -> None:
     """So that a new kind of step is not left out here by mistake."""
     known = {
-        EnsureKeys, CreateVolume, StartMember, CreateGenesis, DeliverGenesis, CompleteGenesis,
-        StopMember, WaitFor, ServeBackup, DropBackup,
-    }  # fmt: skip
+        EnsureKeys,
+        CreateVolume,
+        StartMember,
+        CreateGenesis,
+        DeliverGenesis,
+        CompleteGenesis,
+        StopMember,
+        WaitFor,
+        ServeBackup,
+        DropBackup,
+    }
     changes = {
-        RollMember, GrowVolume, InviteMember, AnnounceMembers, OrderMembers, RemoveMember,
+        RollMember,
+        GrowVolume,
+        InviteMember,
+        AnnounceMembers,
+        OrderMembers,
+        RemoveMember,
         ChangeKey,
-    }  # fmt: skip
+    }
     names = {kind.__name__ for kind in Action.__subclasses__()}
     assert names - {kind.__name__ for kind in known | changes} == {"AdoptGenesis"}

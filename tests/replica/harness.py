@@ -140,16 +140,25 @@ class Place:
 
     def arguments(self) -> list[str]:
         return [
-            sys.executable, "-m", "dwcp_replica",
-            "--data", str(self.data),
-            "--name", self.name,
-            "--cluster", CLUSTER,
-            "--namespace", NAMESPACE,
-            "--client-listen", f"127.0.0.1:{self.client_port}",
-            "--peer-listen", f"127.0.0.1:{self.peer_port}",
-            "--token-file", str(self.token_file),
+            sys.executable,
+            "-m",
+            "dwcp_replica",
+            "--data",
+            str(self.data),
+            "--name",
+            self.name,
+            "--cluster",
+            CLUSTER,
+            "--namespace",
+            NAMESPACE,
+            "--client-listen",
+            f"127.0.0.1:{self.client_port}",
+            "--peer-listen",
+            f"127.0.0.1:{self.peer_port}",
+            "--token-file",
+            str(self.token_file),
             *(["--client-tls"] if self.client_tls else []),
-        ]  # fmt: skip
+        ]
 
 
 def decode_answer(frame: bytes) -> Answer:
@@ -354,9 +363,13 @@ class Operator:
         return code, answer
 
     def order(
-        self, records: RecordChain, members: Sequence[Member], force: Protocol | None = None,
-        *, release: bool = False,
-    ) -> bytes:  # fmt: skip
+        self,
+        records: RecordChain,
+        members: Sequence[Member],
+        force: Protocol | None = None,
+        *,
+        release: bool = False,
+    ) -> bytes:
         """The admin's order that the present record be followed by one with these members.
 
         With `force` the protocol too changes, and is held until an order with `release`.
@@ -377,9 +390,13 @@ class Operator:
         return msgspec.msgpack.decode(body, type=NextKey)
 
     async def ask_key(
-        self, place: Place, records: RecordChain, name: str = "", by: Ed25519Signer | None = None,
+        self,
+        place: Place,
+        records: RecordChain,
+        name: str = "",
+        by: Ed25519Signer | None = None,
         epoch: int | None = None,
-    ) -> tuple[int, bytes]:  # fmt: skip
+    ) -> tuple[int, bytes]:
         """What a member says to a request for its next key."""
         record = records.current
         scope = scope_of(records.genesis, record)
@@ -531,9 +548,13 @@ class Tasks:
     """Replicas in this event loop."""
 
     def __init__(
-        self, directory: Path, count: int = 4, liars: Mapping[int, str] | None = None,
-        log_bytes: int = LOG_BYTES_MIN, features: Mapping[int, frozenset[Feature]] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        count: int = 4,
+        liars: Mapping[int, str] | None = None,
+        log_bytes: int = LOG_BYTES_MIN,
+        features: Mapping[int, frozenset[Feature]] | None = None,
+    ) -> None:
         self._log_bytes = log_bytes
         self._features = features or {}
         self._directory, self._made = directory, count
@@ -610,6 +631,17 @@ class Tasks:
 
 
 __all__ = [
-    "CLUSTER", "NAMESPACE", "PATIENT", "QUICK", "Answer", "Http", "Operator", "Place",
-    "Processes", "RawClient", "Tasks", "decode_answer", "until",
-]  # fmt: skip
+    "CLUSTER",
+    "NAMESPACE",
+    "PATIENT",
+    "QUICK",
+    "Answer",
+    "Http",
+    "Operator",
+    "Place",
+    "Processes",
+    "RawClient",
+    "Tasks",
+    "decode_answer",
+    "until",
+]

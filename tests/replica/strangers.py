@@ -644,10 +644,23 @@ def shown_to_the_operator() -> list[Target]:
 
 
 STATUS = StatusView(
-    name="test-1", id=1, phase="Running", mode="Internet", epoch=0, view=3, active=True,
-    primary="test-2", role="backup", final_index=9, applied_index=9, stable_checkpoint=0,
-    stable_state=None, ready=True, mute=None, evidence=(),
-)  # fmt: skip
+    name="test-1",
+    id=1,
+    phase="Running",
+    mode="Internet",
+    epoch=0,
+    view=3,
+    active=True,
+    primary="test-2",
+    role="backup",
+    final_index=9,
+    applied_index=9,
+    stable_checkpoint=0,
+    stable_state=None,
+    ready=True,
+    mute=None,
+    evidence=(),
+)
 
 
 def refused_or(take: Callable[[bytes], str]) -> Callable[[bytes], str]:

@@ -96,9 +96,15 @@ class Deaf:
 def member_at(path: Path, threads: ThreadPoolExecutor) -> tuple[MemberDocuments, SignatureGate]:
     gate = SignatureGate(MEMBERS.verifier, threads)
     member = MemberDocuments(
-        path=path, genesis=MEMBERS.genesis, records=[MEMBERS.genesis], me=0,
-        signer=MEMBERS.signers[0], verifier=MEMBERS.verifier, gate=gate, metrics=ReplicaMetrics(),
-    )  # fmt: skip
+        path=path,
+        genesis=MEMBERS.genesis,
+        records=[MEMBERS.genesis],
+        me=0,
+        signer=MEMBERS.signers[0],
+        verifier=MEMBERS.verifier,
+        gate=gate,
+        metrics=ReplicaMetrics(),
+    )
     return member, gate
 
 

@@ -19,9 +19,14 @@ from replica.waiting import in_loop
 pytestmark = [pytest.mark.processes]
 
 MODES = ModePolicy(
-    detect=True, measure_ms=400, dwell_ms=800, cooldown_ms=1000, probe_bytes=65_536,
-    rate_bps=1_000_000, rtt_low_us=18_000,
-)  # fmt: skip
+    detect=True,
+    measure_ms=400,
+    dwell_ms=800,
+    cooldown_ms=1000,
+    probe_bytes=65_536,
+    rate_bps=1_000_000,
+    rtt_low_us=18_000,
+)
 PARAMETERS = Parameters(checkpoint_interval=50, request_timeout_ms=10_000, modes=MODES)
 """Patient, since a machine that others use too starves processes for seconds: a leader that is
 given up is a fail-over, which has a test of its own."""
@@ -84,9 +89,11 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 running = asyncio.create_task(load.run())
                 seen = []
                 for one_way_s, mode in (
-                    (0.0005, "Datacenter"), (0.0125, "Hybrid"), (0.06, "Internet"),
                     (0.0005, "Datacenter"),
-                ):  # fmt: skip
+                    (0.0125, "Hybrid"),
+                    (0.06, "Internet"),
+                    (0.0005, "Datacenter"),
+                ):
                     distance.one_way_s = one_way_s
                     status = await settled(http, places, mode)
                     seen.append(status["modes"]["lastSwitch"])

@@ -42,10 +42,16 @@ PATIENCE_MS = PATIENCE_TIMEOUTS * 400
         (2, PATIENCE_MS + 1000, None, None, "2 requests wait, and none was final for 2.2 s"),
     ],
     ids=[
-        "idle since the start", "idle for long", "a view changes", "views fail",
-        "a request came just now", "others commit", "nothing is committed", "nor ever was",
+        "idle since the start",
+        "idle for long",
+        "a view changes",
+        "views fail",
+        "a request came just now",
+        "others commit",
+        "nothing is committed",
+        "nor ever was",
     ],
-)  # fmt: skip
+)
 def test_healthy_is_who_commits_or_is_idle_and_able_to(
     requests: int, later_ms: int, unable_ms: int | None, commit_age_ms: int | None, said: str | None
 ) -> None:

@@ -86,8 +86,11 @@ async def test_a_member_is_replaced_and_the_old_one_says_so(tmp_path: Path) -> N
         client.agreed(await http.post_all(new, client.put(b"after a restart", b"v")))
         roles = {p["name"]: p["role"] for p in (await http.status(new[1]))["peers"]}
         assert roles == {
-            "test-0": "former", "test-2": "member", "test-3": "member", "test-4": "member",
-        }  # fmt: skip
+            "test-0": "former",
+            "test-2": "member",
+            "test-3": "member",
+            "test-4": "member",
+        }
 
 
 @in_loop

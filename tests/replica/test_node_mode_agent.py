@@ -19,9 +19,14 @@ from replica.proxy import Distance, Proxies
 from replica.waiting import in_loop
 
 QUICK_MODES = ModePolicy(
-    detect=True, measure_ms=100, probe_bytes=65_536, rate_bps=1_000_000, dwell_ms=200,
-    rtt_low_us=1_000_000, rtt_high_us=2_000_000,
-)  # fmt: skip
+    detect=True,
+    measure_ms=100,
+    probe_bytes=65_536,
+    rate_bps=1_000_000,
+    dwell_ms=200,
+    rtt_low_us=1_000_000,
+    rtt_high_us=2_000_000,
+)
 REPORT = NetworkReport(5, 1000, 10, 0, 10**9)
 
 

@@ -33,12 +33,25 @@ class Etcd:
     async def start(self) -> None:
         with (self._place / "etcd.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-            ensure("etcd") / "server", "--name", "one", "--data-dir", self._place / "etcd",
-            "--listen-peer-urls", self._peer, "--initial-advertise-peer-urls", self._peer,
-            "--initial-cluster", f"one={self._peer}", "--listen-client-urls", self.url,
-            "--advertise-client-urls", self.url, "--log-level", "error",
-            stderr=log,
-        )  # fmt: skip
+                ensure("etcd") / "server",
+                "--name",
+                "one",
+                "--data-dir",
+                self._place / "etcd",
+                "--listen-peer-urls",
+                self._peer,
+                "--initial-advertise-peer-urls",
+                self._peer,
+                "--initial-cluster",
+                f"one={self._peer}",
+                "--listen-client-urls",
+                self.url,
+                "--advertise-client-urls",
+                self.url,
+                "--log-level",
+                "error",
+                stderr=log,
+            )
         channel = Channel([self.url])
         async with asyncio.timeout(READY_S):
             while True:

@@ -123,9 +123,11 @@ def test_old_revisions_look_compacted(tmp_path: Path) -> None:
             with pytest.raises(errors.Refused, match="compacted"):
                 await get(proxy, "w/", range_end=b"w0", max_create_revision=old)
             for result, expected in (
-                (pb.Compare.EQUAL, False), (pb.Compare.NOT_EQUAL, True),
-                (pb.Compare.GREATER, True), (pb.Compare.LESS, False),
-            ):  # fmt: skip
+                (pb.Compare.EQUAL, False),
+                (pb.Compare.NOT_EQUAL, True),
+                (pb.Compare.GREATER, True),
+                (pb.Compare.LESS, False),
+            ):
                 compare = pb.Compare(
                     key=b"w/a", target=pb.Compare.MOD, mod_revision=old, result=result
                 )
@@ -156,8 +158,9 @@ def test_dwcp_answers_reads_with_etcds_revisions(tmp_path: Path) -> None:
                 revision = await put(proxy, "w/a", str(number))
                 answer = await get(proxy, "w/a")
                 assert (answer.kvs[0].value, answer.kvs[0].mod_revision) == (
-                    str(number).encode(), revision,
-                )  # fmt: skip
+                    str(number).encode(),
+                    revision,
+                )
             assert (proxy.reads.moved, proxy.reads.late, proxy.reads.different) == (5, 0, 0)
 
     asyncio.run(run())

@@ -42,9 +42,11 @@ def test_comparisons_are_those_of_the_shown_revisions(
 
     def holds(revision: int, other: int) -> bool:
         return {
-            pb.Compare.EQUAL: revision == other, pb.Compare.NOT_EQUAL: revision != other,
-            pb.Compare.GREATER: revision > other, pb.Compare.LESS: revision < other,
-        }[result]  # fmt: skip
+            pb.Compare.EQUAL: revision == other,
+            pb.Compare.NOT_EQUAL: revision != other,
+            pb.Compare.GREATER: revision > other,
+            pb.Compare.LESS: revision < other,
+        }[result]
 
     compare = pb.Compare(target=pb.Compare.MOD, mod_revision=asked, result=result)
     request = CHANGED.asked(pb.TxnRequest(compare=[compare]))

@@ -27,9 +27,15 @@ def seen(*reports: StatusView) -> Overview:
 def test_one_liar_changes_nothing_that_is_agreed() -> None:
     honest = [report(name, revision=7, final_index=9, applied_index=9) for name in NAMES[:3]]
     lie = report(
-        NAMES[3], epoch=9, view=9, primary=NAMES[3], mode="Datacenter", revision=10**6,
-        final_index=10**6, evidence=(EvidenceSummary(NAMES[0], "equivocation", 1, 1),),
-    )  # fmt: skip
+        NAMES[3],
+        epoch=9,
+        view=9,
+        primary=NAMES[3],
+        mode="Datacenter",
+        revision=10**6,
+        final_index=10**6,
+        evidence=(EvidenceSummary(NAMES[0], "equivocation", 1, 1),),
+    )
     agreed = seen(*honest, lie).agreed
     assert (agreed.epoch, agreed.view, agreed.leader) == (0, 1, NAMES[0])
     assert (agreed.mode, agreed.revision, agreed.final_index) == ("Internet", 7, 9)

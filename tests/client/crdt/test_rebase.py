@@ -57,9 +57,12 @@ def test_an_image_is_the_same_in_every_process() -> None:
     for hash_seed in ("1", "2"):
         done = subprocess.run(
             [sys.executable, "-c", PRINT_IMAGE.format(seed=3, order=int(hash_seed))],
-            capture_output=True, text=True, check=True, timeout=300,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=300,
             env={"PYTHONHASHSEED": hash_seed, "PYTHONPATH": ":".join(sys.path), "PYTHONUTF8": "1"},
-        )  # fmt: skip
+        )
         found.add(done.stdout)
     assert len(found) == 1
 

@@ -285,8 +285,17 @@ class OrMap(Actors):
 
 
 MACHINES = [
-    LwwRegister, MvRegister, GCounter, PnCounter, GSet, TwoPhaseSet, OrSet, List, Text, OrMap,
-]  # fmt: skip
+    LwwRegister,
+    MvRegister,
+    GCounter,
+    PnCounter,
+    GSet,
+    TwoPhaseSet,
+    OrSet,
+    List,
+    Text,
+    OrMap,
+]
 
 
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.kind)

@@ -37,8 +37,9 @@ async def collected(here: Cluster, floor: int) -> None:
     for service in here.documents().values():
         await until(
             lambda r=service: r.store.find("notes").graph.floor >= floor,
-            what="collected", seconds=20,
-        )  # fmt: skip
+            what="collected",
+            seconds=20,
+        )
 
 
 def test_members_agree_what_to_forget_and_new_clients_take_the_image(tmp_path: Path) -> None:

@@ -47,13 +47,20 @@ def api_server(binary: Path, place: Path, port: int, store: str) -> list[str | P
     tokens = place / "tokens.csv"
     tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n')
     return [
-        binary, f"--etcd-servers={store}", f"--secure-port={port}", "--bind-address=127.0.0.1",
-        f"--cert-dir={place / 'certificates'}", f"--token-auth-file={tokens}",
-        "--authorization-mode=RBAC", "--service-cluster-ip-range=10.96.0.0/16",
+        binary,
+        f"--etcd-servers={store}",
+        f"--secure-port={port}",
+        "--bind-address=127.0.0.1",
+        f"--cert-dir={place / 'certificates'}",
+        f"--token-auth-file={tokens}",
+        "--authorization-mode=RBAC",
+        "--service-cluster-ip-range=10.96.0.0/16",
         "--service-account-issuer=https://kubernetes.default.svc",
-        f"--service-account-key-file={account}", f"--service-account-signing-key-file={account}",
-        "--endpoint-reconciler-type=none", "--profiling=false",
-    ]  # fmt: skip
+        f"--service-account-key-file={account}",
+        f"--service-account-signing-key-file={account}",
+        "--endpoint-reconciler-type=none",
+        "--profiling=false",
+    ]
 
 
 @dataclass

@@ -20,10 +20,14 @@ from sandbox.packages import install
 SCOPE = "demo"
 USER = "postgres"
 AS_USER = (
-    "setpriv", f"--reuid={USER}", f"--regid={USER}", "--init-groups",
+    "setpriv",
+    f"--reuid={USER}",
+    f"--regid={USER}",
+    "--init-groups",
     # Python and Patroni may lie in root's home
-    "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search",
-)  # fmt: skip
+    "--inh-caps=+dac_read_search",
+    "--ambient-caps=+dac_read_search",
+)
 """PostgreSQL refuses to run as root, as CI does."""
 
 
@@ -53,24 +57,32 @@ class Node:
         self.config.write_text(
             json.dumps(
                 {
-                    "scope": SCOPE, "name": name, "etcd3": {"host": endpoint},
-                    "bootstrap": {"dcs": {}}, "restapi": {"listen": api, "connect_address": api},
+                    "scope": SCOPE,
+                    "name": name,
+                    "etcd3": {"host": endpoint},
+                    "bootstrap": {"dcs": {}},
+                    "restapi": {"listen": api, "connect_address": api},
                     "postgresql": {
-                        "listen": address, "connect_address": address, "bin_dir": str(programs),
-                        "data_dir": str(place / name), "pgpass": str(place / f"{name}.pass"),
+                        "listen": address,
+                        "connect_address": address,
+                        "bin_dir": str(programs),
+                        "data_dir": str(place / name),
+                        "pgpass": str(place / f"{name}.pass"),
                         "authentication": people,
                         "parameters": {"unix_socket_directories": str(place), "fsync": "off"},
                     },
                 }
             )
-        )  # fmt: skip
+        )
 
     def start(self, patroni: Path) -> None:
         with self._log.open("ab") as out:
             self._process = subprocess.Popen(
                 [*as_user(), patroni / "patroni", self.config],
-                stdout=out, stderr=out, start_new_session=True,
-            )  # fmt: skip
+                stdout=out,
+                stderr=out,
+                start_new_session=True,
+            )
 
     def kill(self) -> None:
         """As a machine that loses its power: Patroni and PostgreSQL are gone at once."""
@@ -108,9 +120,11 @@ class Patroni:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None,
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         for node in self.nodes:
             node.kill()
         shutil.rmtree(self.place, ignore_errors=True)
@@ -126,8 +140,11 @@ class Patroni:
     def control(self, *words: str) -> str:
         done = subprocess.run(
             [self._patroni / "patronictl", "-c", self.nodes[0].config, *words],
-            capture_output=True, text=True, timeout=60, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         assert done.returncode == 0, (words, done.stdout, done.stderr)
         return done.stdout
 
@@ -153,7 +170,10 @@ class Patroni:
         address = f"host=127.0.0.1 port={self.node(name).port} user={USER} password=secret"
         done = subprocess.run(
             [self._psql, "-qtA", f"{address} dbname=postgres", "-c", statement],
-            capture_output=True, text=True, timeout=30, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            timeout=30,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()

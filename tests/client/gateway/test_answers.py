@@ -36,9 +36,18 @@ LEASES: Final = {
     "lease_leases": "/v3/lease/leases",
 }
 REVISIONS: Final = frozenset(
-    ("revision", "start_revision", "create_revision", "mod_revision", "compact_revision",
-     "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
-)  # fmt: skip
+    (
+        "revision",
+        "start_revision",
+        "create_revision",
+        "mod_revision",
+        "compact_revision",
+        "min_mod_revision",
+        "max_mod_revision",
+        "min_create_revision",
+        "max_create_revision",
+    )
+)
 OWN: Final = frozenset(("cluster_id", "member_id", "raft_term"))
 """Fields that differ between clusters."""
 ENOUGH: Final = {"key": "c2VudGluZWw=", "value": "ZW5vdWdo"}
@@ -169,12 +178,28 @@ async def etcd(program: Path, place: Path) -> AsyncIterator[str]:
     """A real etcd server with one member."""
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     process = await asyncio.create_subprocess_exec(
-        program, "--name", "one", "--data-dir", place / "etcd", "--unsafe-no-fsync",
-        "--listen-client-urls", client, "--advertise-client-urls", client,
-        "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-        "--initial-cluster", f"one={peer}", "--log-level", "error", "--log-outputs", "stderr",
+        program,
+        "--name",
+        "one",
+        "--data-dir",
+        place / "etcd",
+        "--unsafe-no-fsync",
+        "--listen-client-urls",
+        client,
+        "--advertise-client-urls",
+        client,
+        "--listen-peer-urls",
+        peer,
+        "--initial-advertise-peer-urls",
+        peer,
+        "--initial-cluster",
+        f"one={peer}",
+        "--log-level",
+        "error",
+        "--log-outputs",
+        "stderr",
         stderr=sys.stderr,
-    )  # fmt: skip
+    )
     try:
         async with aiohttp.ClientSession() as http, asyncio.timeout(30):
             while not await healthy(http, client):  # noqa: ASYNC110 another program: it is asked
@@ -198,22 +223,31 @@ def steps(case: Json) -> list[Json]:
 
 
 PROBES: Final[list[tuple[str, Json]]] = [
-    ("kv/compaction", {"revision": "0"}), ("kv/compaction", {"revision": "-3"}),
-    ("kv/put", {"key": "YQ=="}), ("kv/range", {"key": "YQ==", "limit": "-1"}),
-    ("kv/range", {"key": "YQ==", "revision": "-1"}), ("kv/txn", {}), ("kv/txn", {"success": [{}]}),
+    ("kv/compaction", {"revision": "0"}),
+    ("kv/compaction", {"revision": "-3"}),
+    ("kv/put", {"key": "YQ=="}),
+    ("kv/range", {"key": "YQ==", "limit": "-1"}),
+    ("kv/range", {"key": "YQ==", "revision": "-1"}),
+    ("kv/txn", {}),
+    ("kv/txn", {"success": [{}]}),
     ("kv/put", {"key": "YQ==", "value": "A" * 2_200_000}),
     ("kv/put", {"key": "YQ==", "value": "A" * 2_800_000}),
-    ("lease/grant", {"TTL": "9999999999"}), ("lease/grant", {"TTL": "5", "ID": "-4"}),
-    ("lease/keepalive", {"ID": "5"}), ("lease/timetolive", {"ID": "5"}),
-    ("lock/lock", {"name": "eA==", "lease": "99"}), ("lock/unlock", {"key": "eA=="}),
+    ("lease/grant", {"TTL": "9999999999"}),
+    ("lease/grant", {"TTL": "5", "ID": "-4"}),
+    ("lease/keepalive", {"ID": "5"}),
+    ("lease/timetolive", {"ID": "5"}),
+    ("lock/lock", {"name": "eA==", "lease": "99"}),
+    ("lock/unlock", {"key": "eA=="}),
     ("election/leader", {"name": "eA=="}),
     ("election/proclaim", {"leader": {"name": "YQ==", "key": "YQ==", "rev": "1", "lease": "1"}}),
     ("election/campaign", {"name": "eA==", "lease": "99", "value": "eA=="}),
-    ("maintenance/hashkv", {"revision": "99"}), ("maintenance/alarm", {}),
-    ("maintenance/alarm", {"action": "DEACTIVATE"}), ("maintenance/defragment", {}),
+    ("maintenance/hashkv", {"revision": "99"}),
+    ("maintenance/alarm", {}),
+    ("maintenance/alarm", {"action": "DEACTIVATE"}),
+    ("maintenance/defragment", {}),
     ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
     ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
-]  # fmt: skip
+]
 """Questions of our own: the edges of numbers and sizes, and errors of locks and elections."""
 ANN: Final = {"name": "ann", "password": "secret"}
 WEB: Final = {"key": "d2Vi", "range_end": "d2Vj"}

@@ -47,9 +47,15 @@ def test_a_kube_apiserver_has_no_other_store(
     async def scenario(processes: Processes, directory: Path) -> None:
         address = f"127.0.0.1:{free_port()}"
         gateway = [
-            sys.executable, "-c", "from dwcp_cli import main; main()", "gateway", "--data",
-            directory, "--listen", address,
-        ]  # fmt: skip
+            sys.executable,
+            "-c",
+            "from dwcp_cli import main; main()",
+            "gateway",
+            "--data",
+            directory,
+            "--listen",
+            address,
+        ]
         async with (
             program(tmp_path / "gateway.log", *gateway),
             serving(binary, tmp_path, f"http://{address}") as api,

@@ -175,9 +175,10 @@ def test_probes_say_whether_it_can_serve(tmp_path: Path) -> None:
         gateway = await start(directory, free_port(), "--probes", f"127.0.0.1:{probes}")
         url = f"http://127.0.0.1:{probes}"
         assert (await asyncio.to_thread(get, f"{url}/readyz"))[0] == 200
-        assert b"dwcp_gateway_replicas_connected" in (
-            await asyncio.to_thread(get, f"{url}/metrics")
-        )[1]  # fmt: skip
+        assert (
+            b"dwcp_gateway_replicas_connected"
+            in (await asyncio.to_thread(get, f"{url}/metrics"))[1]
+        )
         for place in processes.places:
             processes.kill(place)
         code, body = await asyncio.to_thread(get, f"{url}/readyz")
@@ -201,9 +202,14 @@ def test_tls_that_can_not_be_is_refused_at_the_start(tmp_path: Path) -> None:
 def test_without_a_cluster_it_says_so(tmp_path: Path) -> None:
     async def run() -> tuple[int | None, bytes]:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", "from dwcp_cli import main; main()", "gateway",
-            "--data", str(tmp_path), stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
+            sys.executable,
+            "-c",
+            "from dwcp_cli import main; main()",
+            "gateway",
+            "--data",
+            str(tmp_path),
+            stderr=asyncio.subprocess.PIPE,
+        )
         _, problem = await process.communicate()
         return process.returncode, problem
 

@@ -36,10 +36,15 @@ class Etcdctl:
 
     async def start(self, *words: str, stdin: bytes = b"") -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
-            self._program, "--endpoints", self._address, *TIMEOUTS, *words,
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+            self._program,
+            "--endpoints",
+            self._address,
+            *TIMEOUTS,
+            *words,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
+        )
         assert process.stdin is not None
         process.stdin.write(stdin)
         process.stdin.close()
@@ -267,16 +272,30 @@ async def etcd_from(programs: Path, snapshot: Path, place: Path) -> AsyncIterato
     peer, client = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     names = ("--name", "one", "--initial-cluster", f"one={peer}", "--data-dir", str(place / "etcd"))
     restored = await asyncio.create_subprocess_exec(
-        programs / "etcdutl", "snapshot", "restore", snapshot, *names,
-        "--initial-advertise-peer-urls", peer, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+        programs / "etcdutl",
+        "snapshot",
+        "restore",
+        snapshot,
+        *names,
+        "--initial-advertise-peer-urls",
+        peer,
+        stderr=asyncio.subprocess.PIPE,
+    )
     _, problem = await restored.communicate()
     assert restored.returncode == 0, problem.decode()
     server = await asyncio.create_subprocess_exec(
-        programs / "server", *names, "--listen-peer-urls", peer, "--listen-client-urls", client,
-        "--initial-advertise-peer-urls", peer, "--advertise-client-urls", client,
+        programs / "server",
+        *names,
+        "--listen-peer-urls",
+        peer,
+        "--listen-client-urls",
+        client,
+        "--initial-advertise-peer-urls",
+        peer,
+        "--advertise-client-urls",
+        client,
         stderr=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
+    )
     try:
         yield client
     finally:

@@ -37,9 +37,14 @@ class Raw:
 
     def headers(self, path: str = RANGE, **more: str) -> bytes:
         fields = {
-            ":method": "POST", ":scheme": "http", ":path": path, ":authority": "x",
-            "content-type": "application/grpc", "te": "trailers", **more,
-        }  # fmt: skip
+            ":method": "POST",
+            ":scheme": "http",
+            ":path": path,
+            ":authority": "x",
+            "content-type": "application/grpc",
+            "te": "trailers",
+            **more,
+        }
         return self._encoder.encode(list(fields.items()))
 
     def send(self, *frames: bytes) -> None:
@@ -189,10 +194,14 @@ async def test_a_call_that_is_given_up_ends_here_too() -> None:
         for gone in (False, True):
             async with raw(found) as client:
                 client.send(
-                    frame(http2.HEADERS, http2.END_HEADERS, 1,
-                          client.headers("/etcdserverpb.Watch/Watch")),
+                    frame(
+                        http2.HEADERS,
+                        http2.END_HEADERS,
+                        1,
+                        client.headers("/etcdserverpb.Watch/Watch"),
+                    ),
                     frame(http2.DATA, 0, 1, struct.pack(">BL", 0, len(data)) + data),
-                )  # fmt: skip
+                )
                 await until(lambda: core._watches, what="the watch is there")
                 if not gone:
                     client.send(frame(http2.RST_STREAM, 0, 1, bytes((0, 0, 0, 8))))

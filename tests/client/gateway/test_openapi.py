@@ -64,9 +64,12 @@ def operations() -> list[Any]:
 @pytest.mark.parametrize("operation", operations(), ids=lambda op: op.path)
 def test_answers_are_as_the_document_says(operation: Any, url: str) -> None:
     @settings(
-        max_examples=EXAMPLES, database=None, derandomize=True,
-        phases=[Phase.generate], suppress_health_check=list(HealthCheck),
-    )  # fmt: skip
+        max_examples=EXAMPLES,
+        database=None,
+        derandomize=True,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
     def check(case: Any) -> None:
         response = case.call(base_url=url)
         is_expected = response.status_code in UNAVAILABLE or ELECTION in response.text

@@ -47,10 +47,19 @@ class Endpoint:
         asyncio.run(self._bootstrap(directory))
         with self._log.open("wb") as out:
             self.gateway = subprocess.Popen(
-                [sys.executable, "-c", "from dwcp_cli import main; main()", "gateway",
-                 "--data", directory, "--listen", self.address],
-                stdout=out, stderr=out,
-            )  # fmt: skip
+                [
+                    sys.executable,
+                    "-c",
+                    "from dwcp_cli import main; main()",
+                    "gateway",
+                    "--data",
+                    directory,
+                    "--listen",
+                    self.address,
+                ],
+                stdout=out,
+                stderr=out,
+            )
         deadline = time.monotonic() + RUN_S
         while not self._healthy():
             assert time.monotonic() < deadline, tail(self._log)
@@ -192,13 +201,17 @@ def started(command: Sequence[str | Path], wanted: str = "", **options: Any) -> 
 @pytest.mark.parametrize(
     "options",
     [
-        "put --total 200", "range k --total 200", "txn-put --total 100",
-        "txn-mixed k --total 100", "stm --total 50", "lease-keepalive --total 100",
+        "put --total 200",
+        "range k --total 200",
+        "txn-put --total 100",
+        "txn-mixed k --total 100",
+        "stm --total 50",
+        "lease-keepalive --total 100",
         "watch --streams 2 --watch-per-stream 10 --watched-key-total 10 --put-total 50",
         "watch-latency --put-total 50 --put-rate 50",
     ],
     ids=lambda options: str(options).split()[0],
-)  # fmt: skip
+)
 def test_etcds_benchmark(endpoint: Endpoint, tell: Tell, options: str) -> None:
     program = ensure("etcd") / "benchmark"
     common = ("--endpoints", endpoint.address, "--clients", "4", "--conns", "2")
@@ -210,30 +223,54 @@ def test_etcds_benchmark(endpoint: Endpoint, tell: Tell, options: str) -> None:
 
 REFUSED = "Unimplemented"
 COMMANDS = [
-    ("put a 1", "OK"), ("get a", "a\n1"), ("del a", "1"), ("txn", "SUCCESS"),
-    ("lease grant 600 ", "granted"), ("lease timetolive LEASE", "granted with TTL(600s)"),
-    ("lease keep-alive LEASE --once", "keepalived"), ("lease list", "leases"),
-    ("lease revoke LEASE", "revoked"), ("lock name echo held", "held"),
-    ("endpoint health", "is healthy"), ("endpoint status -w table", "IS LEADER"),
-    ("endpoint hashkv", ", "), ("member list -w table", "started"), ("alarm list", ""),
-    ("alarm disarm", ""), ("defrag", "Finished defragmenting"),
+    ("put a 1", "OK"),
+    ("get a", "a\n1"),
+    ("del a", "1"),
+    ("txn", "SUCCESS"),
+    ("lease grant 600 ", "granted"),
+    ("lease timetolive LEASE", "granted with TTL(600s)"),
+    ("lease keep-alive LEASE --once", "keepalived"),
+    ("lease list", "leases"),
+    ("lease revoke LEASE", "revoked"),
+    ("lock name echo held", "held"),
+    ("endpoint health", "is healthy"),
+    ("endpoint status -w table", "IS LEADER"),
+    ("endpoint hashkv", ", "),
+    ("member list -w table", "started"),
+    ("alarm list", ""),
+    ("alarm disarm", ""),
+    ("defrag", "Finished defragmenting"),
     ("compaction REVISION", "compacted"),
-    ("snapshot save FILE", "Snapshot saved"), ("version", "etcdctl version"),
-    ("completion bash", "etcdctl"), ("help", "COMMANDS"),
-    ("member add new --peer-urls=http://127.0.0.1:1", REFUSED), ("member remove 1", REFUSED),
-    ("member update 1 --peer-urls=http://127.0.0.1:1", REFUSED), ("member promote 1", REFUSED),
-    ("move-leader 1", REFUSED), ("downgrade validate 3.5", REFUSED),
-    ("downgrade enable 3.5", REFUSED), ("downgrade cancel", REFUSED),
-    ("user add root:secret", "created"), ("user add ann:secret", "created"),
-    ("user list", "ann\nroot"), ("role add web", "created"),
-    ("role grant-permission web read w", "updated"), ("role get web", "KV Read"),
-    ("role revoke-permission web w", "revoked"), ("role list", "web"),
-    ("user grant-role ann web", "granted"), ("user get ann", "Roles: web"),
-    ("user revoke-role ann web", "revoked"), ("user passwd ann --interactive=false", "updated"),
-    ("role delete web", "deleted"), ("user delete ann", "deleted"), ("auth enable", "Enabled"),
+    ("snapshot save FILE", "Snapshot saved"),
+    ("version", "etcdctl version"),
+    ("completion bash", "etcdctl"),
+    ("help", "COMMANDS"),
+    ("member add new --peer-urls=http://127.0.0.1:1", REFUSED),
+    ("member remove 1", REFUSED),
+    ("member update 1 --peer-urls=http://127.0.0.1:1", REFUSED),
+    ("member promote 1", REFUSED),
+    ("move-leader 1", REFUSED),
+    ("downgrade validate 3.5", REFUSED),
+    ("downgrade enable 3.5", REFUSED),
+    ("downgrade cancel", REFUSED),
+    ("user add root:secret", "created"),
+    ("user add ann:secret", "created"),
+    ("user list", "ann\nroot"),
+    ("role add web", "created"),
+    ("role grant-permission web read w", "updated"),
+    ("role get web", "KV Read"),
+    ("role revoke-permission web w", "revoked"),
+    ("role list", "web"),
+    ("user grant-role ann web", "granted"),
+    ("user get ann", "Roles: web"),
+    ("user revoke-role ann web", "revoked"),
+    ("user passwd ann --interactive=false", "updated"),
+    ("role delete web", "deleted"),
+    ("user delete ann", "deleted"),
+    ("auth enable", "Enabled"),
     ("--user root:secret auth status", "Status: true"),
     ("--user root:secret auth disable", "Disabled"),
-]  # fmt: skip
+]
 """etcdctl's commands in an order that works, and what each answers."""
 ENDLESS = {
     "watch": ("watch a --rev REVISION", "PUT"),
@@ -272,9 +309,14 @@ def test_every_command_of_etcdctl(endpoint: Endpoint, tell: Tell, tmp_path: Path
     known["REVISION"] = written()
     for line, wanted in COMMANDS:
         done = subprocess.run(
-            words(line), input=inputs.get(line.split()[0], ""), env=environment, text=True,
-            capture_output=True, timeout=RUN_S, check=False,
-        )  # fmt: skip
+            words(line),
+            input=inputs.get(line.split()[0], ""),
+            env=environment,
+            text=True,
+            capture_output=True,
+            timeout=RUN_S,
+            check=False,
+        )
         said = done.stdout + done.stderr
         assert wanted in said, (line, said)
         assert (done.returncode != 0) == (wanted == REFUSED), (line, said)
@@ -319,10 +361,15 @@ def test_every_command_of_etcdutl(endpoint: Endpoint, tell: Tell, tmp_path: Path
     endpoint.etcdctl("put", "a", "1")
     endpoint.etcdctl("snapshot", "save", tmp_path / "keys.db")
     lines = [
-        "snapshot status keys.db", "snapshot restore keys.db --data-dir etcd",
-        "hashkv etcd/member/snap/db", "defrag --data-dir etcd",
-        "migrate --data-dir etcd --target-version 3.6", "version", "completion bash", "help",
-    ]  # fmt: skip
+        "snapshot status keys.db",
+        "snapshot restore keys.db --data-dir etcd",
+        "hashkv etcd/member/snap/db",
+        "defrag --data-dir etcd",
+        "migrate --data-dir etcd --target-version 3.6",
+        "version",
+        "completion bash",
+        "help",
+    ]
     program = ensure("etcd") / "etcdutl"
     said = {
         line: subprocess.check_output([program, *line.split()], cwd=tmp_path, text=True)

@@ -22,11 +22,15 @@ MESSAGES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 AT_ONCE = 50
 FINE = {
-    grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND,
-    grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE,
-    grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.RESOURCE_EXHAUSTED,
+    grpc.StatusCode.OK,
+    grpc.StatusCode.INVALID_ARGUMENT,
+    grpc.StatusCode.NOT_FOUND,
+    grpc.StatusCode.FAILED_PRECONDITION,
+    grpc.StatusCode.OUT_OF_RANGE,
+    grpc.StatusCode.UNIMPLEMENTED,
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
     grpc.StatusCode.UNKNOWN,  # of locks and elections, as in etcd
-}  # fmt: skip
+}
 
 PUT = pb.PutRequest(key=b"k", value=b"v", prev_kv=True)
 RANGE = pb.RangeRequest(key=b"\0", range_end=b"\0", limit=3, sort_order=pb.RangeRequest.DESCEND)
@@ -83,8 +87,9 @@ def test_errors_have_etcds_codes_and_texts() -> None:
         future = pb.RangeRequest(key=b"k", revision=99)
         assert (await fails("KV.Range", future))[0] == 11
         assert await fails("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=5)) == (
-            5, "etcdserver: requested lease not found",
-        )  # fmt: skip
+            5,
+            "etcdserver: requested lease not found",
+        )
         login = pb.AuthenticateRequest(name="a", password="b")
         assert (await fails("Auth.Authenticate", login))[0] == 9
         assert (await fails("Auth.UserAdd", pb.AuthUserAddRequest(name="a")))[0] == 12

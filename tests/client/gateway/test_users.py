@@ -262,7 +262,10 @@ def test_a_file_that_can_not_be_used_is_refused_at_the_start(tmp_path: Path) -> 
     program = "from dwcp_cli import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", program, "gateway", *options, "--users", str(users)],
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 5, done.stderr
     assert "line 1: 'ann' acts as 'deploy', whose key is missing" in done.stderr

@@ -320,9 +320,18 @@ def test_messages_are_as_generated(tmp_path: Path) -> None:
     folder = ROOT / "client" / "dwcp" / "gateway" / "proto"
     protos = sorted(str(path.relative_to(ROOT / "client")) for path in folder.glob("*.proto"))
     subprocess.run(
-        [sys.executable, "-m", "grpc_tools.protoc", "-I", ".", f"--python_out={tmp_path}",
-         f"--pyi_out={tmp_path}", *protos],
-        cwd=ROOT / "client", check=True,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "grpc_tools.protoc",
+            "-I",
+            ".",
+            f"--python_out={tmp_path}",
+            f"--pyi_out={tmp_path}",
+            *protos,
+        ],
+        cwd=ROOT / "client",
+        check=True,
+    )
     for made in (tmp_path / "dwcp/gateway/proto").iterdir():
         assert made.read_text() == (folder / made.name).read_text(), made.name

@@ -21,8 +21,10 @@ def test_a_key_that_was_named_once_is_not_taken_up_again() -> None:
     following = msgspec.structs.replace(GENESIS, epoch=1, clients=clients)
     chain.add(CertifiedRecord(following, 0, ()))
     assert [is_revoked(chain, key) for key in (BOB.public_key, NEW, b"x" * 32)] == [
-        True, False, False,
-    ]  # fmt: skip
+        True,
+        False,
+        False,
+    ]
 
 
 def test_who_is_a_client_now_and_who_is_asked_about() -> None:

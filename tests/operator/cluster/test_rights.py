@@ -55,7 +55,7 @@ def test_who_has_no_entry_may_do_everything_and_an_empty_one_nothing() -> None:
         (Access(grants=(Grant(b"k", write=True),)), "write k"),
         (Access(grants=(Grant(b"a", b"c", read=True),)), "read [a, c)"),
     ],
-)  # fmt: skip
+)
 def test_the_status_shows_them_in_words(access: Access | None, words: str) -> None:
     assert shown(access) == words
 

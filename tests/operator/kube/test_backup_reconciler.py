@@ -24,9 +24,14 @@ from replica.waiting import in_loop
 GENESIS = "ab" * 32
 ADMIN = Ed25519Signer.generate()
 TAKEN = {
-    "file": "/backup/demo-1.dwcpbackup", "genesis": GENESIS, "epoch": 0, "index": 7,
-    "revision": 3, "bytes": 900, "seconds": 0.25,
-}  # fmt: skip
+    "file": "/backup/demo-1.dwcpbackup",
+    "genesis": GENESIS,
+    "epoch": 0,
+    "index": 7,
+    "revision": 3,
+    "bytes": 900,
+    "seconds": 0.25,
+}
 
 
 def backup(**spec: Any) -> dict[str, Any]:

@@ -32,14 +32,29 @@ def pod(number: int) -> dict[str, Any]:
 
 DOCUMENTS: dict[str, Any] = {
     "/api": {"versions": ["v1"]},
-    "/apis": {"groups": [{"name": "dwcp.dev", "versions": [{"version": "v1alpha1"}],
-                          "preferredVersion": {"version": "v1alpha1"}}]},
-    "/api/v1": {"resources": [resource("namespaces", "Namespace"),
-                              resource("pods", "Pod"),
-                              resource("persistentvolumeclaims", "PersistentVolumeClaim")]},
-    "/apis/dwcp.dev/v1alpha1": {"resources": [resource("dwcpclusters", "DWCPCluster"),
-                                              resource("dwcpbackups", "DWCPBackup")]},
-}  # fmt: skip
+    "/apis": {
+        "groups": [
+            {
+                "name": "dwcp.dev",
+                "versions": [{"version": "v1alpha1"}],
+                "preferredVersion": {"version": "v1alpha1"},
+            }
+        ]
+    },
+    "/api/v1": {
+        "resources": [
+            resource("namespaces", "Namespace"),
+            resource("pods", "Pod"),
+            resource("persistentvolumeclaims", "PersistentVolumeClaim"),
+        ]
+    },
+    "/apis/dwcp.dev/v1alpha1": {
+        "resources": [
+            resource("dwcpclusters", "DWCPCluster"),
+            resource("dwcpbackups", "DWCPBackup"),
+        ]
+    },
+}
 
 
 async def answer(request: web.Request) -> web.StreamResponse:

@@ -45,10 +45,22 @@ HOUR_MS = 3_600_000
 
 def report(epoch: int, applied: int, **changes: object) -> Report:
     made = Report(
-        epoch=epoch, view=1, active=True, primary="x", mode="Internet", role="backup",
-        final_index=500, applied_index=applied, stable_checkpoint=0, stable_state="", ready=True,
-        mute=None, evidence=(), seen_at="", settled=True,
-    )  # fmt: skip
+        epoch=epoch,
+        view=1,
+        active=True,
+        primary="x",
+        mode="Internet",
+        role="backup",
+        final_index=500,
+        applied_index=applied,
+        stable_checkpoint=0,
+        stable_state="",
+        ready=True,
+        mute=None,
+        evidence=(),
+        seen_at="",
+        settled=True,
+    )
     return replace(made, **changes)  # type: ignore[arg-type]
 
 
@@ -72,9 +84,12 @@ class World:
 
     def desired(self) -> Desired:
         return Desired(
-            cluster="demo", members=self.members, count=self.count,
-            replace_after_ms=HOUR_MS, storage_class="fast",
-        )  # fmt: skip
+            cluster="demo",
+            members=self.members,
+            count=self.count,
+            replace_after_ms=HOUR_MS,
+            storage_class="fast",
+        )
 
     def observed(self) -> Observed:
         genesis = GenesisHeld(
@@ -98,11 +113,16 @@ class World:
         said = report(self.epoch, applied, evidence=proofs) if running else None
         fails = name in self.gone | self.lagging
         return MemberObserved(
-            name=name, volume=volume, running=running, identity=b"k", attempts=1,
-            stopped_for_ms=0, report=None if name in self.gone else said,
+            name=name,
+            volume=volume,
+            running=running,
+            identity=b"k",
+            attempts=1,
+            stopped_for_ms=0,
+            report=None if name in self.gone else said,
             failing_for_ms=HOUR_MS if fails else 0,
             storage_class="slow" if name in self.old_disks else "fast",
-        )  # fmt: skip
+        )
 
     def _learner(self, name: str) -> MemberObserved:
         applied = 500 if name in self.caught_up else 10

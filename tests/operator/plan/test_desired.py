@@ -19,10 +19,21 @@ from kube.subjects import resource
 NAMES = tuple(f"demo-{i}" for i in range(4))
 HELD = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
 REPORT = Report(
-    epoch=0, view=0, active=True, primary="demo-0", mode="Internet", role="backup", final_index=9,
-    applied_index=9, stable_checkpoint=0, stable_state="", ready=True, mute=None, evidence=(),
+    epoch=0,
+    view=0,
+    active=True,
+    primary="demo-0",
+    mode="Internet",
+    role="backup",
+    final_index=9,
+    applied_index=9,
+    stable_checkpoint=0,
+    stable_state="",
+    ready=True,
+    mute=None,
+    evidence=(),
     seen_at="",
-)  # fmt: skip
+)
 GOOD = {"image": "dwcp:good"}
 BAD = {"image": "dwcp:bad"}
 BACK = {"rollback": True}
@@ -37,11 +48,17 @@ def cluster(annotations: dict[str, str] | None = None, **spec: Any) -> DWCPClust
 def seen(*revisions: str, down: int | None = None) -> Observed:
     members = [
         MemberObserved(
-            name=name, volume=Volume.PRESENT, running=True, identity=b"k", report=REPORT,
-            revision=revision, serving=True, steady_for_ms=10**9,
+            name=name,
+            volume=Volume.PRESENT,
+            running=True,
+            identity=b"k",
+            report=REPORT,
+            revision=revision,
+            serving=True,
+            steady_for_ms=10**9,
         )
         for name, revision in zip(NAMES, revisions, strict=True)
-    ]  # fmt: skip
+    ]
     if down is not None:
         members[down] = replace(
             members[down], report=None, serving=False, unready_for_ms=10**9, steady_for_ms=0
@@ -102,9 +119,10 @@ def test_rollback_goes_to_what_ran_before_and_does_not_start_over() -> None:
     assert story.upgrade.failed == bad
     wanted = cluster(**BAD, upgrade=BACK)
     (undo,) = [
-        s for s in story.round(wanted, seen(good, good, bad, good, down=2))
+        s
+        for s in story.round(wanted, seen(good, good, bad, good, down=2))
         if type(s).__name__ == "RollMember"
-    ]  # fmt: skip
+    ]
     assert getattr(undo, "member", None) == "demo-2"
     for _ in range(3):
         assert story.round(wanted, seen(*[good] * 4)) == (), "neither forward nor back"

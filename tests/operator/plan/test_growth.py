@@ -31,10 +31,21 @@ NAMES = tuple(f"demo-{i}" for i in range(4))
 WANTED = Desired("demo", NAMES, volume_bytes=2 * GIB)
 HELD = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
 REPORT = Report(
-    epoch=0, view=0, active=True, primary="demo-0", mode="Internet", role="backup", final_index=9,
-    applied_index=9, stable_checkpoint=0, stable_state="", ready=True, mute=None, evidence=(),
+    epoch=0,
+    view=0,
+    active=True,
+    primary="demo-0",
+    mode="Internet",
+    role="backup",
+    final_index=9,
+    applied_index=9,
+    stable_checkpoint=0,
+    stable_state="",
+    ready=True,
+    mute=None,
+    evidence=(),
     seen_at="",
-)  # fmt: skip
+)
 
 
 def member(name: str, **changes: Any) -> MemberObserved:

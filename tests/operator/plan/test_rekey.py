@@ -43,11 +43,22 @@ class World:
 
     def _member(self, name: str) -> MemberObserved:
         report = Report(
-            epoch=self.epoch, view=1, active=True, primary="demo-1", mode="Internet",
-            role="backup", final_index=500, applied_index=500, stable_checkpoint=0,
-            stable_state="", ready=name in self.votes, mute=None, evidence=(), seen_at="",
+            epoch=self.epoch,
+            view=1,
+            active=True,
+            primary="demo-1",
+            mode="Internet",
+            role="backup",
+            final_index=500,
+            applied_index=500,
+            stable_checkpoint=0,
+            stable_state="",
+            ready=name in self.votes,
+            mute=None,
+            evidence=(),
+            seen_at="",
             settled=name in self.settled,
-        )  # fmt: skip
+        )
         return MemberObserved(
             name=name, volume=Volume.PRESENT, running=True, identity=b"k", report=report
         )

@@ -88,8 +88,9 @@ class World:
         return world
 
     def observe(self) -> Observed:
-        held = GenesisHeld(b"g" * 32, dict.fromkeys(names(self.n), b"k"), frozenset(names(self.n)),
-                           published=True)  # fmt: skip
+        held = GenesisHeld(
+            b"g" * 32, dict.fromkeys(names(self.n), b"k"), frozenset(names(self.n)), published=True
+        )
         members = tuple(self._member(i, m) for i, m in enumerate(self.members))
         return Observed(keys=True, genesis=held, members=members)
 
@@ -107,10 +108,21 @@ class World:
 
     def _report(self) -> Report:
         return Report(
-            epoch=0, view=self.view, active=True, primary=names(self.n)[self.primary],
-            mode="Internet", role="backup", final_index=500, applied_index=500,
-            stable_checkpoint=400, stable_state="s", ready=True, mute=None, evidence=(), seen_at="",
-        )  # fmt: skip
+            epoch=0,
+            view=self.view,
+            active=True,
+            primary=names(self.n)[self.primary],
+            mode="Internet",
+            role="backup",
+            final_index=500,
+            applied_index=500,
+            stable_checkpoint=400,
+            stable_state="s",
+            ready=True,
+            mute=None,
+            evidence=(),
+            seen_at="",
+        )
 
     def act(self, step: Step) -> World:
         match step:

@@ -74,8 +74,15 @@ def test_subresources_and_columns() -> None:
     assert version["subresources"]["status"] == {}
     names = [c["name"] for c in version["additionalPrinterColumns"]]
     assert names == [
-        "Ready", "Status", "Mode", "Epoch", "View", "Primary", "Age", "Mode reason",
-    ]  # fmt: skip
+        "Ready",
+        "Status",
+        "Mode",
+        "Epoch",
+        "View",
+        "Primary",
+        "Age",
+        "Mode reason",
+    ]
     conditions = crds.schema()["properties"]["status"]["properties"]["conditions"]
     assert tuple(conditions["items"]["properties"]["type"]["enum"]) == CONDITION_TYPES
     assert conditions["x-kubernetes-list-map-keys"] == ["type"]

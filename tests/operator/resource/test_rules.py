@@ -33,11 +33,21 @@ def test_a_volume_may_grow_and_not_shrink(before: str, after: str) -> None:
 @pytest.mark.parametrize(
     ("text", "size"),
     [
-        ("1Gi", 2**30), ("500Mi", 500 * 2**20), ("2G", 2 * 10**9), ("1Ti", 2**40),
-        ("1.5Gi", 3 * 2**29), ("1024", 1024), ("1k", 1000), ("1Ki", 1024),
-        ("", None), ("Gi", None), ("-1Gi", None), ("1gi", None), ("1e3", None),
+        ("1Gi", 2**30),
+        ("500Mi", 500 * 2**20),
+        ("2G", 2 * 10**9),
+        ("1Ti", 2**40),
+        ("1.5Gi", 3 * 2**29),
+        ("1024", 1024),
+        ("1k", 1000),
+        ("1Ki", 1024),
+        ("", None),
+        ("Gi", None),
+        ("-1Gi", None),
+        ("1gi", None),
+        ("1e3", None),
     ],
-)  # fmt: skip
+)
 def test_sizes(text: str, size: int | None) -> None:
     assert rules.size_bytes(text) == size
 

@@ -383,8 +383,11 @@ def test_f_members_suspicions_are_not_shown_and_more_are() -> None:
     status = status_of(report(suspects={"demo-3": "silent", "demo-1": "lied"}), ill, report(), None)
     assert [m.suspicion for m in status.members] == [None] * 4
     assert [(m.healthy, m.illness) for m in status.members] == [
-        (True, None), (False, "the disk is full"), (True, None), (None, None)
-    ]  # fmt: skip
+        (True, None),
+        (False, "the disk is full"),
+        (True, None),
+        (None, None),
+    ]
     says = report(suspects={"demo-3": "silent"})
     assert status_of(says, says, report(), None).members[3].suspicion == "silent"
     assert status_of(says, report(), report(), says).members[3].suspicion is None, "of itself"
@@ -405,8 +408,9 @@ def test_the_last_changes_of_the_mode_are_remembered() -> None:
         )
     assert status is not None
     assert [(c.time[:10], c.before) for c in status.mode_changes] == [
-        ("2026-01-06", "Datacenter"), ("2026-01-03", "Internet"),
-    ]  # fmt: skip
+        ("2026-01-06", "Datacenter"),
+        ("2026-01-03", "Internet"),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -22,10 +22,21 @@ THEN, LATER = "2026-01-01T00:00:00Z", "2026-01-01T01:00:00Z"
 
 def report(applied: int) -> Report:
     return Report(
-        epoch=0, view=1, active=True, primary="demo-0", mode="Internet", role="backup",
-        final_index=500, applied_index=applied, stable_checkpoint=0, stable_state="", ready=True,
-        mute=None, evidence=(), seen_at="",
-    )  # fmt: skip
+        epoch=0,
+        view=1,
+        active=True,
+        primary="demo-0",
+        mode="Internet",
+        role="backup",
+        final_index=500,
+        applied_index=applied,
+        stable_checkpoint=0,
+        stable_state="",
+        ready=True,
+        mute=None,
+        evidence=(),
+        seen_at="",
+    )
 
 
 def seen(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
@@ -47,19 +58,27 @@ def seen(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
 
 def status(lost_since: str | None = None, **since: str) -> ClusterStatus:
     available = Condition(
-        type="Available", status="False" if lost_since else "True", reason="x", message="",
-        observed_generation=1, last_transition_time=lost_since or THEN,
-    )  # fmt: skip
+        type="Available",
+        status="False" if lost_since else "True",
+        reason="x",
+        message="",
+        observed_generation=1,
+        last_transition_time=lost_since or THEN,
+    )
     return ClusterStatus(
         conditions=(available,),
         members=tuple(
             MemberStatus(
-                name=name, id=i, role="backup", endpoint="", ready=True,
+                name=name,
+                id=i,
+                role="backup",
+                endpoint="",
+                ready=True,
                 failing_since=since.get(name.replace("-", "_")),
             )
             for i, name in enumerate(NAMES)
-        )
-    )  # fmt: skip
+        ),
+    )
 
 
 def test_a_member_fails_since_it_was_first_seen_to() -> None:

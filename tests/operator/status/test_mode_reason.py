@@ -13,17 +13,29 @@ AUTO = ModeRule(near_ms=10, far_ms=50)
     [
         (AUTO, "Datacenter", 1100, "Datacenter: 1.1 ms to a quorum, below 10 ms"),
         (AUTO, "Hybrid", 25_000, "Hybrid: 25.0 ms to a quorum, between 10 and 50 ms"),
-        (AUTO, "Internet", 1100,
-         "Internet: 1.1 ms to a quorum, below 10 ms; switches to Datacenter if this lasts"),
+        (
+            AUTO,
+            "Internet",
+            1100,
+            "Internet: 1.1 ms to a quorum, below 10 ms; switches to Datacenter if this lasts",
+        ),
         (AUTO, "Internet", None, "Internet: the members have not measured their network yet"),
         (AUTO, None, 1100, "Unknown: too few members report the same mode"),
         (ModeRule(fixed="Datacenter"), "Datacenter", 80_000, "Datacenter: set by spec.mode"),
-        (ModeRule(fixed="Datacenter"), "Internet", 80_000,
-         "Internet: Datacenter is set by spec.mode and takes over as soon as the members agree"),
-        (ModeRule(fixed="Datacenter", forced="Internet"), "Internet", 1100,
-         "Internet: forced by an administrator's order"),
+        (
+            ModeRule(fixed="Datacenter"),
+            "Internet",
+            80_000,
+            "Internet: Datacenter is set by spec.mode and takes over as soon as the members agree",
+        ),
+        (
+            ModeRule(fixed="Datacenter", forced="Internet"),
+            "Internet",
+            1100,
+            "Internet: forced by an administrator's order",
+        ),
     ],
-)  # fmt: skip
+)
 def test_the_reason_for_the_mode(
     rule: ModeRule, runs: str | None, round_trip_us: int | None, reason: str
 ) -> None:

@@ -78,9 +78,14 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
             await client.put("k", "v")
         # and so does the admin, whose order is signed in any case
         order = partial(
-            order_epoch, genesis.record, cluster.operator.admin, 15.0,
-            lambda same: same, lambda _: True, (),
-        )  # fmt: skip
+            order_epoch,
+            genesis.record,
+            cluster.operator.admin,
+            15.0,
+            lambda same: same,
+            lambda _: True,
+            (),
+        )
         record = await order(trust_in(tmp_path))
         assert record is not None
         assert record.epoch == 1
@@ -161,9 +166,19 @@ def test_files_that_do_not_fit_are_refused_at_the_start(
     authority = Authority(tmp_path)
     one, other = authority.issue("one"), authority.issue("other")
     start = [
-        "--data", str(tmp_path), "--name", "a-0", "--cluster", "a", "--namespace", "default",
-        "--client-listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0",
-    ]  # fmt: skip
+        "--data",
+        str(tmp_path),
+        "--name",
+        "a-0",
+        "--cluster",
+        "a",
+        "--namespace",
+        "default",
+        "--client-listen",
+        "127.0.0.1:0",
+        "--peer-listen",
+        "127.0.0.1:0",
+    ]
     certificate = ["--client-tls-certificate", str(one.certificate)]
     assert main([*start, *certificate]) == EXIT_REFUSED
     assert "belong together" in capsys.readouterr().err

@@ -16,11 +16,7 @@ CASES = {4: 6, 7: 4, 10: 2, 13: 1}
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_predictions_are_within_15_percent_at_the_median(protocol: Protocol) -> None:
     dice = Random(protocol)
-    found = [
-        compare(deal(dice, n, protocol), seed)
-        for n in SIZES
-        for seed in range(CASES[n])
-    ]  # fmt: skip
+    found = [compare(deal(dice, n, protocol), seed) for n in SIZES for seed in range(CASES[n])]
     off = error_at_median(found)
     worst = max(found, key=lambda one: one.error)
     print(

@@ -42,9 +42,7 @@ def test_the_lead_goes_to_where_operations_take_least(
     protocol: Protocol, sites: tuple[str, ...], way: list[int]
 ) -> None:
     """Latency matches the prediction before and after the hand-over, which is a short pause."""
-    sim = Placing(
-        protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000
-    )  # fmt: skip
+    sim = Placing(protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000)
     with hashes_remembered():
         sim.world.run(45_000, lambda: False)
         assert [move[0] for move in sim.moves] == way[:-1]
@@ -74,9 +72,14 @@ def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
     """All believe at all times that member 1 should lead; when it does, it proposes nothing."""
     minutes, wait_ms = 8, 15_000
     sim = Deceived(
-        "pbft", (CLIENT,) * 4, client=CLIENT, operations=200, think_ms=2000,
-        idle=frozenset({1}), wait_ms=wait_ms,
-    )  # fmt: skip
+        "pbft",
+        (CLIENT,) * 4,
+        client=CLIENT,
+        operations=200,
+        think_ms=2000,
+        idle=frozenset({1}),
+        wait_ms=wait_ms,
+    )
     with hashes_remembered():
         sim.world.run(minutes * 60_000, lambda: False)
     view = sim.hosts[0].core.standing().view

@@ -61,8 +61,10 @@ def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, roun
     policy = ModePolicy(detect=True)
     simulation = ModeSimulation(
         scenario(threshold_ms, n, operations=30, think_ms=10_000, policy=policy),
-        threshold_ms, lies_of(n, threshold_ms), noise=0.2,
-    )  # fmt: skip
+        threshold_ms,
+        lies_of(n, threshold_ms),
+        noise=0.2,
+    )
     with hashes_remembered():
         simulation.world.run(rounds * policy.measure_ms, lambda: False)
         switches = {host.store.modes.state.switches for host in simulation.hosts}

@@ -62,8 +62,9 @@ def test_with_users_it_holds_the_keys_of_the_clients_as_which_they_act() -> None
     own, other = volumes["data"]["projected"]["sources"]
     assert own == {"secret": {"name": "demo-client"}}
     assert other["secret"] == {
-        "name": "demo-client-c", "items": [{"key": "client.key", "path": "clients/c.key"}],
-    }  # fmt: skip
+        "name": "demo-client-c",
+        "items": [{"key": "client.key", "path": "clients/c.key"}],
+    }
     assert volumes["users"]["secret"]["secretName"] == "people"
     found = container(made(**spec))
     assert found["args"][-2:] == ["--users", "/run/dwcp-users/users"]

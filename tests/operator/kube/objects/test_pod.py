@@ -146,8 +146,10 @@ def test_members_run_where_the_user_says() -> None:
     assert spec["nodeSelector"] == {"disk": "ssd", "zone": "s"}
     assert spec["priorityClassName"] == "high"
     assert spec["tolerations"][-1] == {
-        "key": "dedicated", "operator": "Exists", "effect": "NoSchedule"
-    }  # fmt: skip
+        "key": "dedicated",
+        "operator": "Exists",
+        "effect": "NoSchedule",
+    }
     assert len(spec["tolerations"]) == len(made()["spec"]["tolerations"]) + 1
     assert "nodeSelector" not in made()["spec"]
     assert "priorityClassName" not in made()["spec"]

@@ -75,10 +75,7 @@ def test_no_liar_looks_quicker_than_it_is(protocol: Protocol) -> None:
     dice = Random("placement")
     for _ in range(300):
         spots = [(dice.randrange(200_000), dice.randrange(200_000)) for _ in range(4)]
-        true: list[Row] = [
-            [abs(a[0] - b[0]) + abs(a[1] - b[1]) for b in spots]
-            for a in spots
-        ]  # fmt: skip
+        true: list[Row] = [[abs(a[0] - b[0]) + abs(a[1] - b[1]) for b in spots] for a in spots]
         said = [list(row) for row in true]
         said[3] = [dice.choice((0, 1, None, 3_000_000)) for _ in range(4)]
         for me in range(3):

@@ -24,8 +24,9 @@ from replica.core.conversation import WALL_MS, Conversation
 from replica.core.pbft.test_view_start import Stage
 
 
-def signed_entry(talk: Conversation, member: int, term: int, index: int, prev: bytes,
-                 batch: Batch) -> Entry:  # fmt: skip
+def signed_entry(
+    talk: Conversation, member: int, term: int, index: int, prev: bytes, batch: Batch
+) -> Entry:
     """An entry signed by a member."""
     body = msgspec.msgpack.encode(batch)
     header = Header(0, term, index, batch_digest(body), prev, bytes(64))

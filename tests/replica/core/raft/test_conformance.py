@@ -207,9 +207,15 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     leader = maker.genesis.primary(term)
     replica = maker.engine(records, next(m for m in range(3) if m != leader))
     message = Append(
-        0, term, prev.index, prev.term, prev.hash, tuple(above[at:]), (),
+        0,
+        term,
+        prev.index,
+        prev.term,
+        prev.hash,
+        tuple(above[at:]),
+        (),
         tuple(certificate for certificate, _ in maker.elections(above)),
-    )  # fmt: skip
+    )
     ready = replica.step(Received(leader, message))
     if any(isinstance(event, Halted) for event in ready.events):
         return {"fatal": "would overwrite a committed entry"}

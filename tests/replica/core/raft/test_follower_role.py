@@ -170,9 +170,9 @@ def test_a_certificate_without_a_quorum_is_not_cert_acked() -> None:
         assert refusals(talk, 1, 0, msgspec.structs.replace(lie, certificates=final)) == [
             "certificate"
         ]
-    talk.receive(1, 0, Append(0, 1, 1, 1, header.hash(), (), (
-        Certificate("prepare", header, b"", genuine),
-    )))  # fmt: skip
+    talk.receive(
+        1, 0, Append(0, 1, 1, 1, header.hash(), (), (Certificate("prepare", header, b"", genuine),))
+    )
     assert [type(m) for _, to, m in talk.inbox if to == 0] == [Commit]
 
 
