@@ -26,8 +26,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from compare.loads import Figure, dwcp, measured
 from compare.systems import System
-from switching import dwcp as command
-from switching import force
+from protocol_switches import dwcp as command
+from protocol_switches import force
 
 from dwcp.client import Client
 from dwcp_cli.sim import commit

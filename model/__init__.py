@@ -11,7 +11,7 @@ docs/design/epochs.md explains the protocol. Read the modules in this order:
 - `record`: what the new record says
 - `handover`: how members take over from others
 - `search`: how states are visited, and how a counterexample is printed
-- `removed`: what breaks without each rule
+- `removed_rules`: what breaks without each rule
 
 The model needs nothing but Python. `python -m model --without final-needs-two-rounds` switches off
 a rule and prints the shortest history that breaks.

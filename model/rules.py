@@ -3,8 +3,8 @@
 Each rule takes the member and returns its new state, or None if the member must refuse. Everything
 a member holds is on disk before others hear of it, so a crash changes nothing.
 
-`off` names the rules that are switched off (see removed.py). To try a change, edit a rule here and
-run `python -m model`.
+`off` names the rules that are switched off (see removed_rules.py).
+To try a change, edit a rule here and run `python -m model`.
 """
 
 from __future__ import annotations

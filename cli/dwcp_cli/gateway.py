@@ -230,9 +230,9 @@ def _servers() -> tuple[type[RpcServer], type[Gateway]]:
 
     if not tracing.is_enabled():
         return rpc.RpcServer, server.Gateway
-    from dwcp.gateway import traced
+    from dwcp.gateway import traced_servers
 
-    return traced.TracedRpcServer, traced.TracedGateway
+    return traced_servers.TracedRpcServer, traced_servers.TracedGateway
 
 
 async def _serve(options: Options) -> None:

@@ -36,7 +36,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.epochs import RecordChain
-from dwcp.wire.committed import Committed, proves
+from dwcp.wire.committed_reply import Committed, proves
 from dwcp.wire.envelope import (
     Busy,
     Rejected,

@@ -55,7 +55,7 @@ from dwcp.reply_checker import (
     results_of,
 )
 from dwcp.request_pacer import RequestPacer
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
     Envelope,

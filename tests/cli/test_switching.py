@@ -13,7 +13,7 @@ import pytest
 from cli.steady import REST_S, Steady
 from cli.test_up import MANIFEST, Local, cluster  # noqa: F401 - a fixture
 from dwcp.client import Client
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

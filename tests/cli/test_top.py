@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from textual.widgets import DataTable, RichLog, Static
 
 from dwcp_cli.top import Top, top
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 STATUS = {
     "cluster": "demo",

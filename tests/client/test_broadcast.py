@@ -20,7 +20,7 @@ from dwcp.watch import EVENTS_WAITING_MAX
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
 from dwcp_replica.node import pending_pulls
-from replica.waiting import until
+from replica.wait import until
 
 
 def count_pages(loopback: Loopback) -> Counter[int]:

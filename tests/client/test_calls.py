@@ -24,7 +24,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from replica.waiting import until
+from replica.wait import until
 
 
 def cluster(scenario: Callable[[Loopback, Client], Awaitable[None]]) -> None:

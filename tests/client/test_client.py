@@ -31,7 +31,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     RangeResponse,
 )
-from replica.waiting import until
+from replica.wait import until
 
 
 def cluster(scenario: Callable[[Loopback, Client], Awaitable[None]]) -> None:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.reply_checker import Collector, ReplyChecker
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import Reply, reply_signing_bytes
 from dwcp.wire.operations import PutResponse
 from dwcp.wire.peer import Certificate, VoteSig

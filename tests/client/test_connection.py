@@ -21,7 +21,7 @@ from dwcp.wire.envelope import Busy
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.peer import MAX_FRAME_BYTES
 from dwcp_replica.api.connect import check_hello
-from replica.waiting import until
+from replica.wait import until
 
 MEMBERS = Members()
 IDENTITY = MEMBERS.genesis.members[2].identity

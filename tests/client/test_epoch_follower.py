@@ -9,7 +9,7 @@ from dwcp.ask import as_answered
 from dwcp.epoch_follower import EpochFollower
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 @in_loop

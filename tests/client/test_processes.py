@@ -20,7 +20,7 @@ from dwcp.operation_queue import Limits
 from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from dwcp.wire.records import Parameters
 from replica.harness import Http, Operator, Place, Processes
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.processes]
 

@@ -17,7 +17,7 @@ from dwcp.watch import EVENTS_WAITING_MAX, News, Watch
 from dwcp.wire.operations import Access, Compare, Grant, PutRequest
 from dwcp.wire.watch import LAST, Page, WatchEvent, decode_events, encode_events
 from dwcp_replica.node import pending_pulls
-from replica.waiting import until
+from replica.wait import until
 
 PATIENCE_S = 20
 

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from dwcp_operator.kube.snapshot import UnreadableError, subject_of
 from kube.conftest import Make
-from kube.generated import specs
+from kube.resource_generator import specs
 from sandbox.cluster import Sandbox
 from sandbox.shell import CommandError
 

@@ -9,7 +9,7 @@ import pytest
 
 from kube import reliability
 from kube.exits import ExitWatch
-from kube.rolling import UPDATE_S_MAX, roll, start
+from kube.rolling_updates import UPDATE_S_MAX, roll, start
 from sandbox.cluster import Sandbox
 
 UPDATES = int(os.environ.get("DWCP_UPDATES", "2"))

@@ -13,7 +13,7 @@ from model.bounds import Bounds
 from model.epoch import Epoch
 from model.handover import HandOver
 from model.record import Record
-from model.removed import REMOVED, without
+from model.removed_rules import REMOVED, without
 from model.search import Model, search
 from model.slot import Slot
 

@@ -15,10 +15,10 @@ from typing import Any
 import yaml
 from hypothesis import HealthCheck, given, settings
 
-from dwcp_operator.kube.objects import budget, gateway, monitoring, network, storage
+from dwcp_operator.kube.objects import disruption, gateway, monitoring, network, storage
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import PodSettings, pod
-from dwcp_operator.plan.desired import desired, rollout
+from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -54,7 +54,7 @@ from dwcp_operator.plan.steps import (
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
-from kube.generated import names, specs
+from kube.resource_generator import names, specs
 from kube.subjects import UID
 
 COUNT = 500
@@ -158,7 +158,7 @@ def check_objects(subject: Subject) -> None:
         network.client_service(subject),
         network.network_policy(subject),
         network.account(subject),
-        budget.disruption_budget(subject, 0),
+        disruption.disruption_budget(subject, 0),
         monitoring.pod_monitor(subject),
         monitoring.prometheus_rule(subject),
         monitoring.dashboard(subject),

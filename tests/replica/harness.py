@@ -32,7 +32,7 @@ from dwcp.certificates import TlsFiles
 from dwcp.epochs import Invitation, RecordChain, sign_anchor
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.reply_checker import ReplyChecker
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
     Envelope,
@@ -76,7 +76,7 @@ from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature, Nod
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.sim.strategies import strategy_hooks
 from replica.ports import free_port
-from replica.waiting import until
+from replica.wait import until
 
 Answer = Reply | Committed | QueryReply | Busy | Rejected
 _answers: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)

@@ -23,7 +23,7 @@ from dwcp.connection import Incoming
 from dwcp.identity import Ed25519Verifier
 from dwcp.reply_checker import ReplicaMessage, ReplyChecker, content_of
 from dwcp.watch_core import WatchCore, WatchOutput
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
     Batch,

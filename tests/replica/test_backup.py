@@ -29,7 +29,7 @@ from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.store.backup import BackupFaultError, Importer
 from dwcp_replica.store.records import MemoryRecords
 from replica.harness import Place, RawClient, Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = pytest.mark.timeout(60)
 

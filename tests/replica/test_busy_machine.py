@@ -16,7 +16,7 @@ import pytest
 from dwcp.client import Client
 from dwcp.wire.records import Protocol
 from replica.harness import Http, Operator, Processes
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = pytest.mark.processes
 

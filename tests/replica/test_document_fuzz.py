@@ -40,7 +40,7 @@ from dwcp_replica.net import throttle
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.node.signatures import SignatureGate
 from replica.mutations import mutated
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

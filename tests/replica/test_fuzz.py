@@ -20,7 +20,7 @@ from dwcp.connection import Incoming
 from dwcp.wire.decoders import decoder_of
 from replica.mutations import Tally, mutated
 from replica.strangers import Answers, targets
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

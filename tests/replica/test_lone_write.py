@@ -32,7 +32,7 @@ from dwcp_replica.net import dialer
 from dwcp_replica.node import pace
 from dwcp_replica.sim.page import between, rewritten
 from replica.harness import RawClient, Tasks, decode_answer
-from replica.waiting import until
+from replica.wait import until
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "performance.md"
 WRITES: Final = 20

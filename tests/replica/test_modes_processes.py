@@ -14,7 +14,7 @@ from dwcp.client import Client
 from dwcp.wire.records import ModePolicy, Parameters
 from replica.harness import Http, Operator, Place, Processes
 from replica.proxy import Distance, Proxies
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = [pytest.mark.processes]
 

@@ -10,7 +10,7 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import PutRequest
 from replica.test_node_backlog import running
 from replica.test_node_signatures import CLIENT
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

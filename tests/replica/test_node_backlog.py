@@ -26,7 +26,7 @@ from dwcp_replica.node.inbox import TURN_MAX, Inbox
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from replica.test_node_signatures import GENESIS
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 FLOOD_BYTES_MAX = 32 * 1024 * 1024
 

@@ -20,7 +20,7 @@ from dwcp.wire.operations import Access, Grant, RangeRequest
 from dwcp.wire.records import EpochRecord
 from replica.harness import Http, Place, RawClient, Tasks
 from replica.test_node_members import reach
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 DEADLINE_MS = 10_000
 

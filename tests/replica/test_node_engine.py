@@ -21,7 +21,7 @@ from dwcp_replica.node import engine, log_compactor, pace
 from dwcp_replica.node.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
 from replica.harness import PATIENT, Place, Tasks
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 SYNC = os.fdatasync
 WRITE = os.write

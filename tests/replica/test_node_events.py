@@ -19,7 +19,7 @@ from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from replica.harness import Tasks
 from replica.test_node_signatures import GENESIS
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 @in_loop

@@ -15,7 +15,7 @@ from dwcp_replica.core.effects import Applied
 from dwcp_replica.node import engine
 from dwcp_replica.node.running_replica import RunningReplica
 from replica.test_node_backlog import running
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 READS = 50
 STAMP_MS = 1_700_000_000_000

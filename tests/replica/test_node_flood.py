@@ -22,7 +22,7 @@ import pytest
 from dwcp.client import Client
 from dwcp.wire.records import Parameters, Protocol
 from replica.harness import Http, Operator, Processes
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 

@@ -12,7 +12,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
 from dwcp_replica.net.tls import client_context
 from replica.harness import Tasks, until
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 async def hang_up(socket: aiohttp.ClientWebSocketResponse) -> None:

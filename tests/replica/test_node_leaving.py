@@ -9,7 +9,7 @@ from aiohttp import WSCloseCode
 
 from dwcp.wire.hello import ServerHello, client_hello
 from replica.harness import Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

@@ -16,7 +16,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import Member
 from dwcp_cli.admin import follow
 from replica.harness import Http, Place, RawClient, Tasks
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 async def reach(http: Http, places: Sequence[Place], epoch: int) -> None:

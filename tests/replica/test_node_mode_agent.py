@@ -16,7 +16,7 @@ from dwcp_replica.node.config import USUAL, Feature
 from dwcp_replica.store.network_reporter import is_news
 from replica.harness import Http, Place, RawClient, Tasks
 from replica.proxy import Distance, Proxies
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 QUICK_MODES = ModePolicy(
     detect=True,

@@ -17,7 +17,7 @@ from dwcp.wire.envelope import Reply
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Parameters
 from replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = pytest.mark.processes
 

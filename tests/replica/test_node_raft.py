@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.committed import Committed, proves
+from dwcp.wire.committed_reply import Committed, proves
 from dwcp.wire.envelope import Reply
 from dwcp.wire.records import Trust, scope_of
 from replica.harness import PATIENT, Tasks

@@ -18,7 +18,7 @@ from dwcp_replica.node.read_queue import (
 )
 from dwcp_replica.store import RefusalReason, Store
 from replica.store.driver import GENESIS
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 BODY = QueryBody(bytes(16), (RangeRequest(b"\0", b"\0"),))
 

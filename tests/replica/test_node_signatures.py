@@ -22,7 +22,7 @@ from dwcp_replica.node.signatures import (
     SignatureFinder,
     SignatureGate,
 )
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 SIGNERS = [Ed25519Signer(bytes([n + 1]) * 32) for n in range(4)]
 CLIENT = Ed25519Signer(b"c" * 32)

@@ -12,7 +12,7 @@ import pytest
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp_replica.durable.archive import read_archive
 from replica.harness import Place, RawClient, Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 LOG_BYTES = 60_000
 

@@ -15,7 +15,7 @@ from dwcp_replica.net.links import LinkWatch
 from dwcp_replica.node import supervisor as supervising
 from dwcp_replica.node.supervisor import TaskSupervisor
 from replica.harness import Tasks
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 DOCS = Path(__file__).parents[2] / "docs" / "reference" / "replica.md"
 

@@ -12,7 +12,7 @@ from dwcp.wire.peer import (
     Status,
 )
 from replica.test_node_backlog import running, taken_in
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 HEADER = Header(0, 1, 1, bytes(32), bytes(32), bytes(64))
 NO_VOTES = Certificate("commit", HEADER, b"", ())

@@ -6,8 +6,8 @@ cut-over the two change roles, and at a roll-back they change again.
 channel.py    calls of etcd's API over gRPC
 stores.py     the two stores behind one interface: etcd or a gateway, and a cluster's own client
 leases.py     keeps the follower's leases as they are in the leader
-copying.py    makes all keys of the follower equal to the leader's, and compares both by hash
-following.py  applies the leader's changes to the follower, each exactly once
+key_copy.py   makes all keys of the follower equal to the leader's, and compares both by hash
+follower.py   applies the leader's changes to the follower, each exactly once
 revisions.py  the revisions that clients see after the roles have changed
 watches.py    watches that continue when the roles change
 proxy.py      serves etcd's API in front of both stores, and changes their roles

@@ -23,8 +23,8 @@ from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
-    from dwcp_cli.migrate.copying import Digest
-    from dwcp_cli.migrate.following import Follower
+    from dwcp_cli.migrate.follower import Follower
+    from dwcp_cli.migrate.key_copy import Digest
     from dwcp_cli.migrate.stores import Store
 
 EXIT_REFUSED: Final = 1
@@ -328,8 +328,8 @@ def _describe(found: dict[str, Any]) -> Iterator[str]:
 
 
 async def _copy(sides: Sides) -> None:
-    from dwcp_cli.migrate.copying import digest
-    from dwcp_cli.migrate.following import Follower, prepare
+    from dwcp_cli.migrate.follower import Follower, prepare
+    from dwcp_cli.migrate.key_copy import digest
     from dwcp_cli.migrate.stores import header_of
 
     async with _stores(sides) as (etcd, dwcp):
@@ -409,7 +409,7 @@ def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
     """Run a command. Errors end it with their exit code."""
     from dwcp import errors
     from dwcp.event_loop import EventLoop
-    from dwcp_cli.migrate.following import MigrationError
+    from dwcp_cli.migrate.follower import MigrationError
 
     if not sides.source.urls:
         work.close()

@@ -26,8 +26,8 @@ from google.protobuf.message import Message
 from dwcp import errors
 from dwcp.gateway.batches import batches
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate import copying, watches
-from dwcp_cli.migrate.following import Follower, MigrationError, Position, prepare
+from dwcp_cli.migrate import key_copy, watches
+from dwcp_cli.migrate.follower import Follower, MigrationError, Position, prepare
 from dwcp_cli.migrate.reads import MovedReads
 from dwcp_cli.migrate.revisions import Revisions
 from dwcp_cli.migrate.roles import LEADER, LeaderRecord, Roles
@@ -307,14 +307,14 @@ class Proxy:
                 async with asyncio.timeout(FOLLOW_S):
                     await self._record(record, Position(0))
 
-    async def compare(self) -> tuple[copying.Digest, copying.Digest]:
+    async def compare(self) -> tuple[key_copy.Digest, key_copy.Digest]:
         """The leader's and the follower's keys at one moment, by hash. Raises errors.DWCPError."""
         async with asyncio.timeout(CATCH_UP_S):
             await self.follower.reached((await header_of(self.roles.leader)).revision)
         revision, own_revision = self.follower.revision, self.follower.own_revision
         return await asyncio.gather(
-            copying.digest(self.roles.leader, revision),
-            copying.digest(self.roles.follower, own_revision),
+            key_copy.digest(self.roles.leader, revision),
+            key_copy.digest(self.roles.follower, own_revision),
         )
 
     @asynccontextmanager
@@ -337,7 +337,7 @@ class Proxy:
     async def _record(self, record: LeaderRecord, position: Position) -> int:
         """Write the roles into etcd, however long it takes. Returns the revision."""
         write = pb.TxnRequest(
-            success=[copying.put(LEADER, msgspec.json.encode(record)), position.operation()]
+            success=[key_copy.put(LEADER, msgspec.json.encode(record)), position.operation()]
         )
         answer = await _surely(lambda store: store.call("KV.Txn", write), self._etcd)
         revision: int = answer.header.revision

@@ -16,7 +16,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate.following import Follower
+from dwcp_cli.migrate.follower import Follower
 from dwcp_cli.migrate.roles import Roles
 from dwcp_cli.migrate.stores import ALL_AFTER, OWN_KEYS, Store, header_of
 

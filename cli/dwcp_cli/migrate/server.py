@@ -28,7 +28,7 @@ from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
 from dwcp.gateway.services import STREAMS, UNARY, Stream, Unary
-from dwcp_cli.migrate.following import MigrationError
+from dwcp_cli.migrate.follower import MigrationError
 from dwcp_cli.migrate.proxy import Proxy
 from dwcp_cli.migrate.stores import header_of
 

@@ -13,7 +13,7 @@ acts as that client. Bind it to localhost or run it as a sidecar.
 | `backends` | which client a caller acts as |
 | `keys`, `watches`, `locks`, `auth`, `maintenance` | etcd's services |
 | `batches` | batches the waiting requests of a stream |
-| `snapshot`, `bolt` | a snapshot that etcd can restore |
+| `etcd_snapshot`, `bolt` | a snapshot that etcd can restore |
 | `services` | which function answers which method, and under which path |
 | `rpc`, `server` | gRPC; HTTP with its limits, errors, health and metrics |
 """

@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final, Literal
 
 from dwcp.gateway.backend import ETCD_VERSION, Backend, Unsupported, number_of
+from dwcp.gateway.etcd_snapshot import snapshot_file
 from dwcp.gateway.messages import named
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp.gateway.snapshot import snapshot_file
 from dwcp.wire.operations import (
     AlarmRequest,
     AlarmResponse,

@@ -18,7 +18,7 @@ from dwcp.epochs import RecordChain
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
-from dwcp_operator.plan.desired import desired, rollout
+from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.parameters import with_settings

@@ -13,7 +13,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
-from dwcp_operator.plan.desired import Rollout, roll_reason
+from dwcp_operator.plan.desired_state import Rollout, roll_reason
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import Step
 from dwcp_operator.platform import ActionError, Platform

@@ -24,7 +24,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.plan.change import wanted_change
-from dwcp_operator.plan.desired import Rollout, desired, rollout
+from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan

@@ -24,7 +24,7 @@ from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERV
 from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import has_ended, is_going, last_words, member_state
-from dwcp_operator.kube.objects import backup, budget, genesis, network, secrets, storage
+from dwcp_operator.kube.objects import backup, disruption, genesis, network, secrets, storage
 from dwcp_operator.kube.objects.names import ORIGIN_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings, mounts_token, pod
 from dwcp_operator.kube.optional_objects import Extras, has_extras
@@ -197,7 +197,7 @@ class KubePlatform:
             network.members_service(subject),
             network.client_service(subject),
             network.network_policy(subject),
-            budget.disruption_budget(subject, faulty),
+            disruption.disruption_budget(subject, faulty),
         ):
             yield body["kind"], self._writer.ensure(found, body)
         for action in self._extras.actions(found):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_operator.plan.desired import Rollout
+from dwcp_operator.plan.desired_state import Rollout
 from dwcp_operator.plan.steps import ReportRollFailed
 from dwcp_operator.resource.cluster import DWCPCluster, UpgradeStatus
 from dwcp_operator.status.conditions import Situation

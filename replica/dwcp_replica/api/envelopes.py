@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import TraceNote

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.query import QueryReply
 from dwcp.wire.watch import Page

@@ -6,7 +6,7 @@ from dwcp.wire.peer import AnyElection, Elections, FetchElections, VoteCertifica
 from dwcp_replica.core.chain import Point
 from dwcp_replica.core.effects import ElectionRecord
 from dwcp_replica.core.elections import InvalidError, MissingElectionsError, start_of
-from dwcp_replica.core.recover import UnsafeStartError
+from dwcp_replica.core.recover_rule import UnsafeStartError
 from dwcp_replica.core.state import Core
 
 SHOWN_MAX = 64

@@ -28,7 +28,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.chain import Branch, Point
-from dwcp_replica.core.recover import Statement, recover
+from dwcp_replica.core.recover_rule import Statement, recover
 from dwcp_replica.core.state import IN_FLIGHT_MAX, window
 
 HEADERS_MAX = 8192

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
     Envelope,

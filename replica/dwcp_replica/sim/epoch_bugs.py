@@ -20,7 +20,7 @@ from dwcp_replica.core.epochs.keeper import Keeper
 from dwcp_replica.core.epochs.mute import Muteness
 from dwcp_replica.core.epochs.past_epochs import PastEpochs
 from dwcp_replica.core.phase import EpochPhase
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 from dwcp_replica.core.state import Core
 from dwcp_replica.sim.bug_hunt import Patches, Setting
 from dwcp_replica.sim.scenario import (

@@ -15,7 +15,7 @@ from itertools import combinations, product
 from dwcp.wire.quorum import quorum
 from dwcp_replica.core.chain import Branch, Point
 from dwcp_replica.core.pbft.view_change import shown_certificate
-from dwcp_replica.core.recover import Statement, UnsafeStartError, recover
+from dwcp_replica.core.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.core.replica import Replica
 
 

@@ -11,7 +11,7 @@ from typing import Protocol
 import msgspec
 
 from dwcp.reply_checker import ReplicaMessage
-from dwcp.wire.committed import Committed
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Envelope,
     Rejected,

@@ -10,13 +10,12 @@ from dataclasses import replace
 from typing import Any
 
 from dwcp.wire.peer import Prepare, ViewChange, vote_signing_bytes
-from dwcp_replica.core import elections, proposals
-from dwcp_replica.core import recover as recovery
+from dwcp_replica.core import elections, proposals, recover_rule
 from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.chain import Branch, Slot
 from dwcp_replica.core.effects import EntryRecord, Record, ViewChangeReason, ViewChangeRecord
 from dwcp_replica.core.pbft import restart, timers, view_change
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.request_pool import RequestPool
 from dwcp_replica.core.state import Core
@@ -132,7 +131,7 @@ def recover_without_cc(patches: Patches) -> None:
 
 def recover_without_checkpoints(patches: Patches) -> None:
     """The start of a new view ignores stable checkpoints."""
-    proper = recovery.recover
+    proper = recover_rule.recover
 
     def recover(statements: list[Statement]) -> Branch:
         return proper([replace(s, checkpoint=None) for s in statements])

@@ -20,7 +20,7 @@ from dwcp_replica.core.effects import ReadAnswer, Retired
 from dwcp_replica.core.epochs import epoch_switch, seals, slot, triggers, values
 from dwcp_replica.core.epochs.keeper import Keeper
 from dwcp_replica.core.raft import leader_role, reads, role
-from dwcp_replica.core.recover import Statement, recover
+from dwcp_replica.core.recover_rule import Statement, recover
 from dwcp_replica.core.state import Core
 from dwcp_replica.sim import glimpse
 from dwcp_replica.sim.bug_hunt import Exploring, Hunted, Patches, Setting

@@ -29,7 +29,7 @@ from dwcp_replica.core.epochs.past_epochs import PastEpochs
 from dwcp_replica.core.epochs.succession import NOBODY
 from dwcp_replica.core.pbft import normal
 from dwcp_replica.core.raft import election
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 from dwcp_replica.core.state import Core
 from dwcp_replica.sim import glimpse, stage
 from dwcp_replica.sim.bug_hunt import Exploring, Hunted, Patches, Setting

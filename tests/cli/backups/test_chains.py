@@ -23,7 +23,7 @@ from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.replay import Replay
 from dwcp_cli.backups.storage import Directory
 from replica.test_backup import imported
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 pytestmark = pytest.mark.slow
 

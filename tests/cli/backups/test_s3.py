@@ -31,7 +31,7 @@ from kube.subjects import resource, subject
 from peers.s3 import s3_server
 from replica.ports import free_port
 from replica.test_backup import from_backup, keys
-from replica.waiting import in_loop
+from replica.wait import in_loop
 from sandbox.shell import wait_until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]

@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from client.gateway.running import running
+from client.gateway.harness import running
 from dwcp import errors
 from dwcp.gateway.backends import Backends
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_cli.migrate.channel import Channel
-from dwcp_cli.migrate.copying import put, split
+from dwcp_cli.migrate.key_copy import put, split
 from dwcp_cli.migrate.stores import LocalStore, RemoteStore, Store, header_of
 from peers.build import ensure
 from replica.ports import free_port

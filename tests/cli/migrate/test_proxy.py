@@ -15,11 +15,11 @@ from cli.migrate.load import Load
 from dwcp import errors
 from dwcp.gateway.port import open_port
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate.following import MigrationError
+from dwcp_cli.migrate.follower import MigrationError
 from dwcp_cli.migrate.proxy import Proxy
 from dwcp_cli.migrate.server import servers
 from dwcp_cli.migrate.stores import header_of
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30
@@ -223,7 +223,7 @@ def test_etcd_fails_after_the_cut_over(tmp_path: Path) -> None:
 
 
 def test_nothing_is_lost_or_repeated_under_load(tmp_path: Path) -> None:
-    """Through the proxy's port, over gRPC. `benchmarks/migrating.py` does it with more."""
+    """Through the proxy's port, over gRPC. `benchmarks/migration.py` does it with more."""
 
     async def run() -> None:
         async with (

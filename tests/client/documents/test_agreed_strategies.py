@@ -16,7 +16,7 @@ from dwcp.documents.doc import Doc
 from dwcp.wire.gossip import sign_read_token
 from dwcp.wire.strategies import DocumentSettings, StrategyRule
 from dwcp_operator.cluster.document_settings import AgreedSettings
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 

@@ -12,7 +12,7 @@ from dwcp.client import Client
 from dwcp.wire.frontiers import Frontier
 from dwcp.wire.strategies import DocumentSettings
 from dwcp_replica.node import frontier_voter
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 

@@ -22,7 +22,7 @@ from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, scope_of
 from dwcp.wire.strategies import DocumentSettings
 from dwcp.wire.switch import AdminSwitch
 from replica.harness import Tasks
-from replica.waiting import until
+from replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from client.gateway.running import TIMEOUT_MS, running
+from client.gateway.harness import TIMEOUT_MS, running
 from dwcp import errors
 from dwcp.gateway.account_store import HIDDEN, KEY, open_accounts, visible
 from dwcp.gateway.accounts import ROOT, Accounts, Permission, User
@@ -17,7 +17,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 def accounts(*permissions: Permission) -> Accounts:

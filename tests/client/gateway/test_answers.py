@@ -18,7 +18,7 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
-from client.gateway.running import running
+from client.gateway.harness import running
 from client.gateway.test_server import PATHS, b64
 from replica.ports import free_port
 

@@ -16,7 +16,7 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from replica.harness import Processes
 from replica.ports import free_port
-from replica.waiting import until
+from replica.wait import until
 from sandbox.binaries import ensure
 from sandbox.layout import default_cache
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from client.gateway.running import Running, running
+from client.gateway.harness import Running, running
 from client.gateway.test_users import gateway
 from dwcp.wire.operations import PutRequest
 from peers.build import ensure

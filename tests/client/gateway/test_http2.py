@@ -15,12 +15,12 @@ import grpc
 import hpack
 import pytest
 
-from client.gateway.running import Running, running
+from client.gateway.harness import Running, running
 from dwcp.gateway import http2
 from dwcp.gateway.http2 import frame
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.rpc import REQUEST_BYTES_MAX
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from client.gateway.running import running
+from client.gateway.harness import running
 from dwcp.gateway import locks
 from dwcp.gateway.proto import election_pb2 as election
 from dwcp.gateway.proto import lock_pb2 as lock
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

@@ -11,7 +11,7 @@ import pytest
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 
-from client.gateway.running import running
+from client.gateway.harness import running
 from dwcp.gateway.openapi import document
 
 pytestmark = [pytest.mark.slow]

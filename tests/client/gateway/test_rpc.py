@@ -12,11 +12,11 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from client.gateway.running import Running, running
+from client.gateway.harness import Running, running
 from dwcp.gateway.proto import auth_pb2, election_pb2, lock_pb2
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.services import METHODS, UNARY
-from replica.waiting import until
+from replica.wait import until
 
 MESSAGES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

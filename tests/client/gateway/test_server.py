@@ -15,11 +15,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from client.gateway.running import Running, running
+from client.gateway.harness import Running, running
 from client.loopback import altered
 from dwcp.gateway import health
 from dwcp.gateway.server import BODY_BYTES_MAX
-from replica.waiting import until
+from replica.wait import until
 
 PATHS = {
     "put": "/v3/kv/put",

@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from client.gateway.running import running
+from client.gateway.harness import running
 from dwcp import errors
 from dwcp.certificates import TlsFiles
 from dwcp.gateway.backends import Backends
@@ -26,7 +26,7 @@ from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
 from dwcp.wire.operations import Access, Grant
 from replica.authority import Authority
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 PUT = "/etcdserverpb.KV/Put"
 

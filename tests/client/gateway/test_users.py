@@ -37,7 +37,7 @@ from dwcp.gateway.tokens import NO_NAME, NO_TOKEN, TOKEN_S, WAITING_MAX, WRONG
 from dwcp.wire.operations import Access, Grant
 from dwcp_cli.group import dwcp as command
 from replica.authority import Authority
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 SECRET = hash_password("secret")
 USERS = f"# who may come in\nann:web:{SECRET}\n\nci:deploy:\nboss:app:{SECRET}\n"

@@ -16,11 +16,11 @@ import aiohttp
 import grpc
 import pytest
 
-from client.gateway.running import Running, running
+from client.gateway.harness import Running, running
 from dwcp.gateway import keys, watches
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp_replica.node import pending_pulls
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 ROOT = Path(__file__).resolve().parents[3]
 WAIT_S = 10

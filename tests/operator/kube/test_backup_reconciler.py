@@ -19,7 +19,7 @@ from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.writer import Writer
 from kube.apiserver import ApiServer, now, serving
 from kube.subjects import resource, subject
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 GENESIS = "ab" * 32
 ADMIN = Ed25519Signer.generate()

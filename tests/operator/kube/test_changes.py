@@ -10,9 +10,9 @@ import pytest
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube.elector import LeaseLostError
 from kube.apiserver import ApiServer, Object, now, serving
-from kube.keeping import reconciler
+from kube.genesis_setup import reconciler
 from kube.subjects import UID, resource
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 def change(server: ApiServer, annotations: dict[str, str] | None = None, **spec: Any) -> None:

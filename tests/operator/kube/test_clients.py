@@ -18,9 +18,9 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.platform import KubePlatform
 from dwcp_operator.resource.access import rotation_annotation
 from kube.apiserver import ApiServer, serving
-from kube.keeping import platform_of, published
+from kube.genesis_setup import platform_of, published
 from kube.subjects import UID, resource
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 class Stage:

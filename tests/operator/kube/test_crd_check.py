@@ -8,7 +8,7 @@ from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.crd_check import dropped
 from dwcp_operator.resource import crds
 from kube.apiserver import serving
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 PATH = "/openapi/v3/apis/dwcp.dev/v1alpha1"
 

@@ -8,7 +8,7 @@ from dwcp_operator.kube.dispatcher import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Dispatc
 from dwcp_operator.kube.health import AGE_S_MAX, Health
 from kube.apiserver import serving
 from kube.subjects import resource
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 class Rounds:

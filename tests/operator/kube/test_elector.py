@@ -8,7 +8,7 @@ from dwcp_operator.kube import elector
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.elector import Elector, LeaseLostError
 from kube.apiserver import ApiServer, serving
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 PLACE = ("leases", "ops", "dwcp-operator")
 

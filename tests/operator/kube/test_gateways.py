@@ -22,7 +22,7 @@ from dwcp_operator.platform import StoreError
 from dwcp_operator.resource.access import rotation_annotation
 from kube.apiserver import ApiServer, serving
 from kube.subjects import resource, subject
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 NAMES = {"demo-gateway-ca", "demo-gateway-client", "demo-gateway-tls"}
 

@@ -16,7 +16,7 @@ from dwcp_operator.kube.writer import TakenError
 from dwcp_operator.platform import StoreError
 from dwcp_operator.resource.cluster import ClusterStatus, KeyRotationStatus, MembershipStatus
 from kube.apiserver import ApiServer, serving
-from kube.keeping import (
+from kube.genesis_setup import (
     IDENTITIES,
     SIGNERS,
     platform_of,
@@ -26,7 +26,7 @@ from kube.keeping import (
     with_keys,
 )
 from kube.subjects import resource
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

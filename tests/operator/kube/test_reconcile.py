@@ -14,9 +14,9 @@ from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.elector import LeaseLostError
 from dwcp_operator.resource.cluster import MembershipStatus
 from kube.apiserver import ApiServer, serving
-from kube.keeping import reconciler
+from kube.genesis_setup import reconciler
 from kube.subjects import UID, resource
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 ROUNDS_MAX = 30
 

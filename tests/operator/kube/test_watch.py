@@ -14,7 +14,7 @@ from aiohttp import web
 
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
 from dwcp_operator.kube.watch import ANYTHING, SPEC, EventFilter, Wakes, watch
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 CLUSTERS = 60
 

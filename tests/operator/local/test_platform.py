@@ -19,7 +19,7 @@ from dwcp_operator.plan.observation import Volume
 from dwcp_operator.platform import ActionError, StoreError, UnreadableError
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
-from kube.keeping import IDENTITIES, SIGNERS, signed_by_all
+from kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo%s}\n"

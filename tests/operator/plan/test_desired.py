@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dwcp_operator.plan.desired import RollReason, desired, roll_reason, rollout
+from dwcp_operator.plan.desired_state import RollReason, desired, roll_reason, rollout
 from dwcp_operator.plan.observation import GenesisHeld, MemberObserved, Observed, Report, Volume
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import ReportRollFailed, Step

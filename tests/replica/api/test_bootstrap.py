@@ -14,7 +14,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import Identity, SignedGenesis, is_complete
 from dwcp_replica.durable import DiskFailure
 from replica.harness import Operator, Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

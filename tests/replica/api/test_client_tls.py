@@ -21,7 +21,7 @@ from dwcp_replica.node.config import EXIT_REFUSED
 from dwcp_replica.node.temporary_certificate import throwaway_context
 from replica.authority import Authority
 from replica.harness import Tasks
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 
 def tls_tasks(path: Path) -> Tasks:

@@ -22,7 +22,7 @@ from dwcp_replica.api.connect import (
     client_hello_signing_bytes,
 )
 from replica.harness import Answer, Place, Tasks, decode_answer
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 CLOSED_EARLY = (1009, 1006)
 

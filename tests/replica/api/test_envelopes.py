@@ -11,7 +11,7 @@ from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, EnvelopeBody, Rejec
 from dwcp.wire.operations import PutResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import ZERO_HASH
 from replica.harness import RawClient, Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

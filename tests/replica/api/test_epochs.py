@@ -13,7 +13,7 @@ from dwcp.wire.epochs import Records
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.switch import AdminSwitch
 from replica.harness import Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 def order(genesis: EpochRecord, record: EpochRecord, admin: Ed25519Signer, n: int = 4) -> bytes:

@@ -12,7 +12,7 @@ import pytest
 
 from dwcp_replica.net.hello import PEER_PATH
 from replica.harness import Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 HEADERS = """Host: test\r
 Upgrade: websocket\r

@@ -14,7 +14,7 @@ from dwcp.wire.peer import Equivocation
 from dwcp.wire.records import scope_of
 from dwcp_replica.durable.proofs import ProofArchive
 from replica.harness import PATIENT, Place, RawClient, Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 
 @in_loop

@@ -14,7 +14,7 @@ from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import Failure, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
 from replica.harness import QUICK, RawClient, Tasks
-from replica.waiting import in_loop, until
+from replica.wait import in_loop, until
 
 READ = RangeRequest(b"k")
 FAST = msgspec.structs.replace(QUICK, fast_reads=True)

@@ -8,7 +8,7 @@ from dwcp.wire.envelope import Busy, Reply
 from dwcp_replica.api import reply_routes as module
 from dwcp_replica.api.reply_routes import Outlet, ReplyRoutes, encode_answer
 from replica.harness import decode_answer
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 REPLY = Reply(bytes(32), 1, 2, b"\x90", 0, 1, 3, bytes(64))
 BUSY = Busy(bytes(32), 5, 0, 3, bytes(64))

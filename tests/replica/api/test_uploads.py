@@ -9,7 +9,7 @@ import pytest
 
 from dwcp_replica.api import problems
 from replica.harness import Tasks
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 PIECE = bytes(400_000)
 

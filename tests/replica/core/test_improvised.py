@@ -1,10 +1,10 @@
-"""One liar improvises thousands of messages among honest engines (improvised.py)."""
+"""One liar improvises thousands of messages among honest engines (liar_flood.py)."""
 
 from __future__ import annotations
 
 import pytest
 
-from replica.core.improvised import Heckled, replay
+from replica.core.liar_flood import Heckled, replay
 
 
 @pytest.mark.parametrize("seed", range(1, 5))

@@ -17,7 +17,7 @@ from dwcp.wire.peer import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.core.chain import Branch, Point
-from dwcp_replica.core.recover import Statement, recover
+from dwcp_replica.core.recover_rule import Statement, recover
 
 START = Point(0, digest("start"), 0)
 Places = dict[int, tuple[int, str]]

@@ -7,7 +7,7 @@ import pytest
 from dwcp.wire.peer import Header
 from dwcp.wire.signing import digest
 from dwcp_replica.core.chain import Branch, Point
-from dwcp_replica.core.recover import Statement, UnsafeStartError, recover
+from dwcp_replica.core.recover_rule import Statement, UnsafeStartError, recover
 
 START = Point(0, digest("start"), 0)
 

@@ -18,9 +18,9 @@ from hypothesis import strategies as st
 from dwcp.wire.peer import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
-from dwcp_replica.core import recover as recovery
+from dwcp_replica.core import recover_rule
 from dwcp_replica.core.chain import Branch, Point
-from dwcp_replica.core.recover import Statement, recover
+from dwcp_replica.core.recover_rule import Statement, recover
 
 START = Point(0, digest("start"), 0)
 EMPTY = Branch.of(START, ())
@@ -155,8 +155,8 @@ def lost(model: Model) -> list[Point]:
     promised = {*model.final, *model.committed}
     found: set[Point] = set()
     for chosen in model.seal_sets():
-        start = recovery.recover(chosen)
-        assert recovery.recover(chosen[::-1]) == start, "the order of SEALs decides nothing"
+        start = recover_rule.recover(chosen)
+        assert recover_rule.recover(chosen[::-1]) == start, "the order of SEALs decides nothing"
         found |= {p for p in promised if p.index > start.tip.index or not start.contains(p)}
     return sorted(found, key=lambda point: point.index)
 
@@ -232,5 +232,5 @@ SEARCHING = settings(max_examples=20_000, derandomize=True, database=None, phase
 def test_any_other_rule_loses_a_promise(
     wrong: Callable[[Sequence[Statement]], Branch], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recovery, "recover", wrong)
+    monkeypatch.setattr(recover_rule, "recover", wrong)
     assert find(histories(4), lost, settings=SEARCHING)

@@ -26,7 +26,7 @@ from dwcp_replica.net import links
 from dwcp_replica.net.links import LinkWatch, Pace
 from replica.harness import QUICK, Tasks
 from replica.net.cluster import Seen
-from replica.waiting import in_loop
+from replica.wait import in_loop
 
 GENESIS = bytes(32)
 

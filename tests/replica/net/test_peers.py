@@ -30,7 +30,7 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tls import client_context
 from replica.net.cluster import Dialing, Keys, Listener, make_keys, make_record
 from replica.ports import free_port
-from replica.waiting import until
+from replica.wait import until
 
 STATUS = Status(epoch=0, view=1, active=True, last=5, prepared=4, final=3, stable=0)
 

@@ -14,7 +14,7 @@ from dwcp_replica.net.server import STRANGERS_MAX
 from dwcp_replica.net.tls import client_context
 from replica.net.cluster import Dialing
 from replica.net.test_peers import Pair
-from replica.waiting import until
+from replica.wait import until
 
 
 def test_strangers_do_not_keep_a_member_out(

@@ -16,7 +16,7 @@ from dwcp.wire.epochs import (
 )
 from dwcp.wire.switch import AdminSwitch, SwitchRequest
 from dwcp_replica.core.chain import Slot
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 
 VIEWS_KEPT = 8
 """For each member, votes in this many views of the slot are kept: the highest ones."""

@@ -18,7 +18,7 @@ from dwcp.wire.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch
 from dwcp_replica.core import evidence
 from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.chain import Branch
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 
 FALLBACK: Final = "pbft"
 """The protocol after a PANIC or an equivocation, and if no SWITCH names another."""

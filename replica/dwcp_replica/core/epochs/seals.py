@@ -25,7 +25,7 @@ from dwcp_replica.core.elections import (
 from dwcp_replica.core.epochs import triggers
 from dwcp_replica.core.pbft.view_change import shown_certificate
 from dwcp_replica.core.phase import Step
-from dwcp_replica.core.recover import Statement
+from dwcp_replica.core.recover_rule import Statement
 from dwcp_replica.core.state import Core
 
 ANY_TERM: Final = 2**63

@@ -16,7 +16,7 @@ from dwcp_replica.core.chain import Branch
 from dwcp_replica.core.elections import InvalidError, MissingElectionsError
 from dwcp_replica.core.epochs import records, seals, triggers
 from dwcp_replica.core.pbft import adoption
-from dwcp_replica.core.recover import Statement, UnsafeStartError, recover
+from dwcp_replica.core.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.core.state import Core
 
 

@@ -48,7 +48,7 @@ from dwcp_replica.core.elections import (
 )
 from dwcp_replica.core.pbft import adoption, normal
 from dwcp_replica.core.phase import Step
-from dwcp_replica.core.recover import UnsafeStartError
+from dwcp_replica.core.recover_rule import UnsafeStartError
 from dwcp_replica.core.state import Core
 
 

@@ -4,7 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
-from dwcp_operator.plan.desired import desired, rollout
+from dwcp_operator.plan.desired_state import desired, rollout
 from kube.subjects import UID, adopting, subject
 
 

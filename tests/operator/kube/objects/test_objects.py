@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dwcp_operator.kube.objects import budget, network, secrets, storage
+from dwcp_operator.kube.objects import disruption, network, secrets, storage
 from dwcp_operator.plan.quorum import quorum
 from kube.subjects import UID, subject
 
@@ -62,7 +62,7 @@ def test_only_members_reach_the_peer_port() -> None:
 
 @pytest.mark.parametrize(("n", "faulty"), [(4, 0), (4, 1), (7, 2), (10, 0), (10, 3), (4, 4)])
 def test_an_eviction_leaves_a_quorum_of_good_members(n: int, faulty: int) -> None:
-    minimum = budget.disruption_budget(subject(replicas=n), faulty)["spec"]["minAvailable"]
+    minimum = disruption.disruption_budget(subject(replicas=n), faulty)["spec"]["minAvailable"]
     assert isinstance(minimum, int)
     assert minimum == min(n, quorum(n) + faulty)
 

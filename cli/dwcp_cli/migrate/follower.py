@@ -23,7 +23,7 @@ import msgspec
 from dwcp import errors
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.kv_pb2 import Event
-from dwcp_cli.migrate import copying
+from dwcp_cli.migrate import key_copy
 from dwcp_cli.migrate.channel import UNAUTHENTICATED
 from dwcp_cli.migrate.leases import Leases
 from dwcp_cli.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, Store, header_of, one
@@ -50,7 +50,7 @@ class Position(msgspec.Struct, frozen=True):
 
     def operation(self) -> pb.RequestOp:
         """The write of this position."""
-        return copying.put(POSITION, msgspec.json.encode(self))
+        return key_copy.put(POSITION, msgspec.json.encode(self))
 
 
 class _ChangedError(Exception):
@@ -68,7 +68,7 @@ async def prepare(leader: Store, follower: Store) -> None:
                 f"all its keys."
             )
         return
-    if not await copying.is_empty(follower):
+    if not await key_copy.is_empty(follower):
         raise MigrationError(
             f"{follower.name} already has keys, and a migration would delete them. Use an empty "
             f"cluster, or delete the keys first."
@@ -85,7 +85,7 @@ class Follower:
 
     def __init__(self, leader: Store, follower: Store) -> None:
         self.leases = Leases(leader, follower, lambda revision: self.revision >= revision)
-        self.progress = copying.Progress()
+        self.progress = key_copy.Progress()
         self.revision = 0
         self.own_revision = 0
         self.problem = ""
@@ -151,7 +151,7 @@ class Follower:
 
     def _note(self, error: Exception) -> None:
         if isinstance(error, _ChangedError) or (
-            isinstance(error, errors.DWCPError) and copying.was_compacted(error)
+            isinstance(error, errors.DWCPError) and key_copy.was_compacted(error)
         ):
             self._compare_all = True
         elif isinstance(error, errors.Refused) and error.code in _HOPELESS:
@@ -184,9 +184,11 @@ class Follower:
     async def _copy(self) -> None:
         """Make all keys equal at one revision."""
         self.revision = 0
-        self.progress = copying.Progress()
+        self.progress = key_copy.Progress()
         await self.leases.copy_new()
-        revision = await copying.copy_keys(self._leader, self._follower, self.leases, self.progress)
+        revision = await key_copy.copy_keys(
+            self._leader, self._follower, self.leases, self.progress
+        )
         self._advance(revision, await self._write([self._position(revision)]))
         self._compare_all = False
 
@@ -248,7 +250,7 @@ class Follower:
             if not key.startswith(OWN_KEYS)
         ]
         revision = events[-1].kv.mod_revision
-        *parts, last = copying.split([*changes, self._position(revision)])
+        *parts, last = key_copy.split([*changes, self._position(revision)])
         await asyncio.gather(*(self._write(part) for part in parts))
         own_revision = await self._write(last)
         if own_revision > self.own_revision + len(parts) + 1:
@@ -257,9 +259,9 @@ class Follower:
 
     async def _change(self, event: Event) -> pb.RequestOp:
         if event.type == Event.DELETE:
-            return copying.delete(event.kv.key)
+            return key_copy.delete(event.kv.key)
         lease = await self.leases.ensure(event.kv.lease)
-        return copying.put(event.kv.key, event.kv.value, lease)
+        return key_copy.put(event.kv.key, event.kv.value, lease)
 
     def _position(self, revision: int) -> pb.RequestOp:
         return Position(self._cluster, revision).operation()

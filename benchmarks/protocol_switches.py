@@ -1,6 +1,6 @@
 """How long a cluster under load does not answer: forced switches, and a leader that is killed.
 
-    python benchmarks/switching.py --seconds 60 --kills 20 --write docs/reference/switching.md
+python benchmarks/protocol_switches.py --seconds 60 --kills 20 --write docs/reference/switching.md
 
 `dwcp up` starts four members; 64 clients that share one verifying client write without a break. In
 the first part Datacenter and Internet are forced in turn; in the second, under Raft, the leader's

@@ -1,6 +1,6 @@
 """Moving from etcd under load: lost and repeated writes, pauses, and roll-backs.
 
-    PYTHONPATH=tests python benchmarks/migrating.py --write docs/how-to
+    PYTHONPATH=tests python benchmarks/migration.py --write docs/how-to
 
 One etcd 3.6 is filled with keys. `dwcp migrate proxy` copies them to three replicas, and then
 serves a steady load while the leader changes: reads move over in steps, DWCP takes over, etcd takes

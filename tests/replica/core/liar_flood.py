@@ -1,6 +1,6 @@
 """Floods engines with one liar's improvised messages, far more than in a simulated run.
 
-PYTHONPATH=tests python -m replica.core.improvised --seconds 600
+PYTHONPATH=tests python -m replica.core.liar_flood --seconds 600
 
 The liar is that of the simulator (sim/improvise.py). Here it speaks before every delivery, while
 members are cut off and restarted, epochs end and leaders change. No engine may raise, halt or
@@ -150,7 +150,7 @@ class _NoWorld:
 
 def replay(seed: int) -> str:
     """The command that repeats a conversation."""
-    return f"PYTHONPATH=tests python -m replica.core.improvised --seed {seed}"
+    return f"PYTHONPATH=tests python -m replica.core.liar_flood --seed {seed}"
 
 
 @click.command()

@@ -1,7 +1,7 @@
 """Rolling updates of seven members while a client writes: crashes, lost writes, longest pause.
 
-    sudo .venv/bin/python benchmarks/rolling.py --kube --updates 20
-    .venv/bin/python benchmarks/rolling.py --local --updates 200
+    sudo .venv/bin/python benchmarks/rolling_updates.py --kube --updates 20
+    .venv/bin/python benchmarks/rolling_updates.py --local --updates 200
 
 On Kubernetes an update changes the members' memory limit. Locally it is `dwcp restart` of two
 clusters at the same time, in mode Datacenter (Raft) and in mode Internet (PBFT). Prints each pause
@@ -35,7 +35,7 @@ from dwcp.client import Client
 from kube import product, reliability
 from kube.exits import ExitWatch
 from kube.load import Written
-from kube.rolling import MEMBERS, Rolled, roll, start
+from kube.rolling_updates import MEMBERS, Rolled, roll, start
 from sandbox.cluster import Sandbox
 
 PAUSE_MS_MAX: Final = 1000
