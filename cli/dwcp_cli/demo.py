@@ -146,7 +146,7 @@ class Load:
 # --- the cluster -----------------------------------------------------------------------------
 
 
-class Cluster:
+class DemoCluster:
     """The demo's cluster, through the same command line that users have."""
 
     def __init__(self, file: Path, root: Path) -> None:
@@ -217,7 +217,7 @@ async def wait_for(what: str, look_once: Callable[[], Awaitable[T | None]]) -> T
 class Story:
     """The demo's steps in order; each adds rows to the table that is printed at the end."""
 
-    cluster: Cluster
+    cluster: DemoCluster
     load: Load
     rows: list[tuple[str, str]] = field(default_factory=list)
 
@@ -334,7 +334,7 @@ class Story:
         return status if status["primary"] not in (None, liar) else None
 
 
-async def run(cluster: Cluster) -> list[tuple[str, str]]:
+async def run(cluster: DemoCluster) -> list[tuple[str, str]]:
     """Run all steps. Raises DemoFailedError and errors of the client."""
     await asyncio.to_thread(cluster.up)
     async with Client.from_directory(cluster.root) as client:
@@ -367,7 +367,7 @@ def demo(file: Path) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up in this case too
     logging.getLogger("dwcp").addHandler(logging.NullHandler())  # the table reports lies
     root = Path(tempfile.mkdtemp(prefix="dwcp-demo-"))
-    cluster = Cluster(_with_fixed_mode(file, root), root)
+    cluster = DemoCluster(_with_fixed_mode(file, root), root)
     click.echo(f"A cluster from {file}, in {root}:")
     failure: str | None = None
     try:
@@ -392,7 +392,7 @@ def _with_fixed_mode(file: Path, root: Path) -> Path:
     return copy
 
 
-def _tear_down(cluster: Cluster) -> str | None:
+def _tear_down(cluster: DemoCluster) -> str | None:
     """Stop everything and remove the directory; returns any failure."""
     try:
         cluster.down()

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from dwcp.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, PERMISSION_DENIED
 from dwcp.operation_queue import Group
-from dwcp.outcomes import Answered, Declined, Progress, TicketOutcome, writes
+from dwcp.outcomes import Answered, Declined, TicketOutcome, TicketProgress, writes
 from dwcp.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import Result
@@ -58,10 +58,10 @@ class InFlight(Struct):
     was_busy: set[int] = field(default_factory=set)
     gone: set[int] = field(default_factory=set)
 
-    def progress(self, needed: int) -> Progress:
+    def progress(self, needed: int) -> TicketProgress:
         """The envelope's progress towards `needed` equal replies."""
         collector = self.collector
-        return Progress(
+        return TicketProgress(
             sent=True,
             matching=collector.matching,
             needed=needed,

@@ -47,7 +47,7 @@ class Broken(Struct, frozen=True):
 TicketOutcome = Answered | Declined | Unknown | Broken
 
 
-class Progress(Struct, frozen=True):
+class TicketProgress(Struct, frozen=True):
     """A ticket's progress, for an error message; members by number."""
 
     sent: bool

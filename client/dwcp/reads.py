@@ -35,7 +35,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dwcp.operation_queue import Group, Limits, OperationQueue
-from dwcp.outcomes import Answered, Progress
+from dwcp.outcomes import Answered, TicketProgress
 from dwcp.reply_checker import (
     NOTHING,
     Finding,
@@ -172,14 +172,14 @@ class Reads:
         ]
         return min(times, default=None)
 
-    def progress(self, ticket: int) -> Progress | None:
+    def progress(self, ticket: int) -> TicketProgress | None:
         """A ticket's progress, or None if it is unknown here."""
         for fast, queue in self._waiting.items():
             if ticket in queue:
-                return Progress(sent=False, needed=self._enough(fast=fast))
+                return TicketProgress(sent=False, needed=self._enough(fast=fast))
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
-                return Progress(
+                return TicketProgress(
                     sent=True,
                     matching=len(asked.best()),
                     needed=self._enough(fast=asked.fast),

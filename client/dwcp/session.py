@@ -41,7 +41,7 @@ from dwcp.errors import RESOURCE_EXHAUSTED
 from dwcp.errors import Busy as BusyError
 from dwcp.in_flight import INDETERMINATE, NEVER_EXECUTED, InFlight, Output, declined, share_out
 from dwcp.operation_queue import Group, Limits, OperationQueue
-from dwcp.outcomes import Broken, Declined, Progress, TicketOutcome, Unknown
+from dwcp.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp.reads import Reads
 from dwcp.reply_checker import (
     ANSWER_DROPPED,
@@ -186,17 +186,17 @@ class SessionCore:
             times.append(read_ms)
         return min(times, default=None)
 
-    def progress(self, ticket: int) -> Progress:
+    def progress(self, ticket: int) -> TicketProgress:
         """How far a ticket without an outcome has come."""
         if self.reads is not None and (progress := self.reads.progress(ticket)) is not None:
             return progress
         needed = self.checker.needed
         if ticket in self._waiting:
-            return Progress(sent=False, needed=needed)
+            return TicketProgress(sent=False, needed=needed)
         for item in self._in_flight.values():
             if any(group.ticket == ticket for group in item.groups):
                 return item.progress(needed)
-        return Progress(sent=True, needed=needed)
+        return TicketProgress(sent=True, needed=needed)
 
     def tickets_of(self, request: bytes) -> list[int]:
         """The tickets in the envelope with this digest, while it is in flight."""

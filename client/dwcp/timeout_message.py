@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from dwcp.outcomes import Progress
+from dwcp.outcomes import TicketProgress
 from dwcp.wire.records import Member
 
 
@@ -19,7 +19,7 @@ class ConnectionState(Protocol):
 
 def what_is_missing(
     names: Sequence[Member],
-    progress: Progress,
+    progress: TicketProgress,
     connections: Iterable[ConnectionState],
     deadline_ms: int,
 ) -> str:

@@ -85,7 +85,7 @@ class Follower:
 
     def __init__(self, leader: Store, follower: Store) -> None:
         self.leases = Leases(leader, follower, lambda revision: self.revision >= revision)
-        self.progress = key_copy.Progress()
+        self.progress = key_copy.CopyProgress()
         self.revision = 0
         self.own_revision = 0
         self.problem = ""
@@ -184,7 +184,7 @@ class Follower:
     async def _copy(self) -> None:
         """Make all keys equal at one revision."""
         self.revision = 0
-        self.progress = key_copy.Progress()
+        self.progress = key_copy.CopyProgress()
         await self.leases.copy_new()
         revision = await key_copy.copy_keys(
             self._leader, self._follower, self.leases, self.progress

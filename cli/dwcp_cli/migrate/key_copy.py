@@ -27,7 +27,7 @@ _LENGTHS: Final = struct.Struct(">LLq")
 
 
 @dataclass
-class Progress:
+class CopyProgress:
     """The progress of a copy or a comparison, in keys."""
 
     total: int = 0
@@ -45,7 +45,7 @@ class Progress:
         )
 
 
-async def copy_keys(leader: Store, follower: Store, leases: Leases, progress: Progress) -> int:
+async def copy_keys(leader: Store, follower: Store, leases: Leases, progress: CopyProgress) -> int:
     """Make the follower's keys equal to the leader's at one revision, which is returned.
 
     Raises errors.DWCPError; with code OUT_OF_RANGE if the leader compacts that revision meanwhile.

@@ -21,7 +21,7 @@ from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp_cli.torture.run import Result
-    from dwcp_cli.torture.schedule import Cluster
+    from dwcp_cli.torture.schedule import TargetCluster
     from dwcp_operator.resource.cluster import DWCPCluster
 
 EXIT_BROKEN: Final = 1
@@ -92,7 +92,7 @@ def torture(
     shutil.rmtree(root)
 
 
-def _cluster(root: Path, replicas: int, *, kube: bool) -> Cluster:
+def _cluster(root: Path, replicas: int, *, kube: bool) -> TargetCluster:
     if kube:
         from dwcp_cli.torture.kube import KubeCluster
 
@@ -120,7 +120,7 @@ def _manifest(replicas: int, namespace: str) -> DWCPCluster:
     )
 
 
-def _carry_out(cluster: Cluster, seed: int, root: Path, duration_s: float) -> Result:
+def _carry_out(cluster: TargetCluster, seed: int, root: Path, duration_s: float) -> Result:
     """Run the test, and always stop everything afterwards."""
     from dwcp_cli.torture.run import Run
 

@@ -70,7 +70,7 @@ class KubeCluster:
         self._ended: set[str] = set()
 
     def faults(self) -> Sequence[Fault]:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         always = [
             Fault("killed", 6, Hits.MEMBER, self._kill, is_last=True),
             Fault("frozen", 8, Hits.MEMBER, self._freeze),
@@ -86,7 +86,7 @@ class KubeCluster:
     # --- lifecycle ---------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self._namespace}}
         await self._kubectl("create", "-f", "-", stdin=namespace)
         wanted = self._wanted.model_dump(mode="json", by_alias=True, exclude_none=True)
@@ -101,7 +101,7 @@ class KubeCluster:
         await self._kubectl("wait", f"pod/{self._client}", "--for=condition=Ready", available)
 
     def stop(self) -> None:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         pods = subprocess.run(  # noqa: S603 - no shell
             self._command("get", "pods", "-o", "name"), check=False, capture_output=True, text=True
         )
@@ -112,11 +112,11 @@ class KubeCluster:
         subprocess.run(delete, check=False, stdout=subprocess.DEVNULL)  # noqa: S603
 
     async def members(self) -> list[str]:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         return [member["name"] for member in (await self._status())["members"]]
 
     async def waiting_for(self) -> str:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         status = await self._status()
         members, ready = len(status["members"]), _ready(await self._pods())
         if ready != members or status.get("ready") != f"{members}/{members}":
@@ -124,7 +124,7 @@ class KubeCluster:
         return ""
 
     async def load(self, seed: str) -> asyncio.subprocess.Process:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         inside = ("python", "-m", "dwcp_cli.torture.load", DIRECTORY, seed)
         return await asyncio.create_subprocess_exec(
             *self._command("exec", "-i", self._client, "--", *inside),
@@ -134,7 +134,7 @@ class KubeCluster:
         )
 
     async def unplanned(self) -> list[str]:
-        """See schedule.Cluster. Finds only exits that Kubernetes still remembers."""
+        """See schedule.TargetCluster. Finds only exits that Kubernetes still remembers."""
         found = []
         for pod in await self._pods():
             for container in pod["status"].get("containerStatuses", ()):

@@ -79,7 +79,7 @@ class BrokenPromiseError(Exception):
     """The history is not linearizable."""
 
 
-class Progress:
+class LoadProgress:
     """Counts what was done, and reports the gaps between acknowledged writes."""
 
     def __init__(self, say: Say) -> None:
@@ -119,7 +119,7 @@ class Progress:
 class Round:
     """A few keys that all tasks share, and everything that was done to them."""
 
-    def __init__(self, number: int, progress: Progress) -> None:
+    def __init__(self, number: int, progress: LoadProgress) -> None:
         self.prefix = f"{PREFIX}{number:06}/"
         self.operations: list[Operation] = []
         self._keys = [f"{self.prefix}{key}" for key in range(KEYS)]
@@ -227,7 +227,7 @@ _SEND: Final[dict[str, Callable[[Client, Operation], Awaitable[Operation]]]] = {
 class Ledger:
     """Keys that nobody else writes: the value that was acknowledged last must always be found."""
 
-    def __init__(self, client: Client, name: str, progress: Progress) -> None:
+    def __init__(self, client: Client, name: str, progress: LoadProgress) -> None:
         self._client = client
         self._prefix = f"torture-ledger/{name}/"
         self._progress = progress
@@ -293,7 +293,7 @@ class Ledger:
 class RoundWatch:
     """One watch of all rounds, from the next revision on. `events` are those of this round."""
 
-    def __init__(self, client: Client, revision: int, progress: Progress) -> None:
+    def __init__(self, client: Client, revision: int, progress: LoadProgress) -> None:
         self.events: list[Seen] = []
         self._client = client
         self._revision = revision
@@ -348,7 +348,7 @@ class Load:
         self._clients = clients
         self._dice = dice
         self._say = say
-        self._progress = Progress(say)
+        self._progress = LoadProgress(say)
         self._stop = asyncio.Event()
         self._watches: list[RoundWatch] = []
 

@@ -56,7 +56,7 @@ class LocalCluster:
         self._running: asyncio.Task[None] | None = None
 
     def faults(self) -> Sequence[Fault]:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         always = [
             Fault("killed", 4, Hits.MEMBER, self._kill, is_last=True),
             Fault("frozen", 4, Hits.MEMBER, self._freeze),
@@ -79,7 +79,7 @@ class LocalCluster:
     # --- lifecycle ---------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         layout, lock = prepare(self._layout.root, self._wanted)
         cluster = open_layout(layout.root)[1]
         own = ports.choose(len(cluster.members))
@@ -98,7 +98,7 @@ class LocalCluster:
             await asyncio.sleep(0.1)
 
     def stop(self) -> None:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         if self._layout.cluster_file.exists():
             for process in self._processes.of(m.name for m in self._cluster.members).values():
                 with suppress(psutil.Error):
@@ -106,7 +106,7 @@ class LocalCluster:
             control.down(self._layout)
 
     async def load(self, seed: str) -> asyncio.subprocess.Process:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         return await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "dwcp_cli.torture.load", str(self._layout.root), seed),
             stdin=asyncio.subprocess.PIPE,
@@ -115,11 +115,11 @@ class LocalCluster:
         )
 
     async def members(self) -> list[str]:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         return [member.name for member in self._cluster.members]
 
     async def waiting_for(self) -> str:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         if self._running is not None and self._running.done():
             self._running.result()
         timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
@@ -130,7 +130,7 @@ class LocalCluster:
         return "; ".join(f"{member.name}: {why}" for member, why in reasons if why)
 
     async def unplanned(self) -> list[str]:
-        """See schedule.Cluster."""
+        """See schedule.TargetCluster."""
         return self._logs.unplanned()
 
     @property

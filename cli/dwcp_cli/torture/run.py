@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from dwcp_cli.torture.load import Report, leaves
-from dwcp_cli.torture.schedule import Cluster, Schedule, Tally, TortureError
+from dwcp_cli.torture.schedule import Schedule, Tally, TargetCluster, TortureError
 
 CHECK_S_MAX: Final = 300.0
 """How long the last checks of the clients may take."""
@@ -45,7 +45,7 @@ class Run:
     """Tortures one cluster. In `root` it keeps when each fault happened, and a history that breaks
     a promise."""
 
-    def __init__(self, cluster: Cluster, seed: int, root: Path) -> None:
+    def __init__(self, cluster: TargetCluster, seed: int, root: Path) -> None:
         self.result = Result()
         self._cluster = cluster
         self._seed = seed

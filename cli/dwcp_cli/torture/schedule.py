@@ -48,7 +48,7 @@ class Fault:
     is_last: bool = False
 
 
-class Cluster(Protocol):
+class TargetCluster(Protocol):
     """A throw-away cluster, and how to break it."""
 
     tolerated: int
@@ -129,7 +129,7 @@ class Schedule:
     """Injects faults into a cluster, one turn after the other."""
 
     def __init__(
-        self, cluster: Cluster, dice: Random, tally: Tally, tell: Callable[[str], None]
+        self, cluster: TargetCluster, dice: Random, tally: Tally, tell: Callable[[str], None]
     ) -> None:
         """`tell` gets a line when a fault begins and ends, to be compared with members' logs."""
         self._tell = tell

@@ -17,7 +17,7 @@ from typing import Literal, Protocol
 import msgspec
 from msgspec import Struct
 
-from dwcp.crdt.document_state import BadEdit, State
+from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.frontier import divide, follows
 from dwcp.crdt.graph import Graph, Links
 from dwcp.crdt.image import decode_image, encode_image
@@ -131,7 +131,7 @@ class Document:
         self.held = PendingOperations()
         self.refused: Tally[str] = Tally()
         self._rules = rules
-        self._state = State(Orders(self.graph.order, self.graph.rank))
+        self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         self._operations: list[Operation] = []
         self._image: bytes | None = None
         self._evicted: dict[bytes, None] = {}
@@ -149,7 +149,7 @@ class Document:
         return self.graph.head_hashes()
 
     @property
-    def state(self) -> State:
+    def state(self) -> DocumentState:
         """The document's objects. Only a Transaction may change them."""
         return self._state
 
@@ -500,7 +500,7 @@ class Document:
         self.generation += 1
         if self._image is None:
             self.graph = Graph()
-            self._state = State(Orders(self.graph.order, self.graph.rank))
+            self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         else:
             self.graph, self._state = decode_image(self._image)
         for operation in again:

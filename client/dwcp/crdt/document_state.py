@@ -46,7 +46,7 @@ class BadEdit(ValueError):  # noqa: N818 - named as the protocol names it
     """An invalid edit, which no honest author makes. The message says what is wrong."""
 
 
-class State:
+class DocumentState:
     """The root map, with the operations that change it."""
 
     def __init__(self, orders: Orders) -> None:
@@ -195,13 +195,13 @@ def _check_references(references: Sequence[int], names: Sequence[int]) -> None:
 
 
 _APPLY: dict[type, Callable[..., None]] = {
-    Make: State._make,
-    Assign: State._assign,
-    Increment: State._increment,
-    Add: State._add,
-    Discard: State._discard,
-    Insert: State._insert,
-    Delete: State._delete,
+    Make: DocumentState._make,
+    Assign: DocumentState._assign,
+    Increment: DocumentState._increment,
+    Add: DocumentState._add,
+    Discard: DocumentState._discard,
+    Insert: DocumentState._insert,
+    Delete: DocumentState._delete,
 }
 
-__all__ = ["BadEdit", "BadValue", "Concurrent", "State"]
+__all__ = ["BadEdit", "BadValue", "Concurrent", "DocumentState"]

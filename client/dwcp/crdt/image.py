@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from dwcp.crdt.document_state import State
+from dwcp.crdt.document_state import DocumentState
 from dwcp.crdt.graph import Graph, Table
 from dwcp.crdt.objects import (
     Counter,
@@ -53,17 +53,17 @@ class Image(Struct, frozen=True, array_like=True):
 _decode: Callable[[bytes], Image] = decoder_of(Image)
 
 
-def encode_image(graph: Graph, state: State) -> bytes:
+def encode_image(graph: Graph, state: DocumentState) -> bytes:
     """Encode the document's current state as an image."""
     image = Image(tuple(sorted(graph.heads)), graph.table(), _image(state.root))
     return msgspec.msgpack.encode(image)
 
 
-def decode_image(data: bytes) -> tuple[Graph, State]:
+def decode_image(data: bytes) -> tuple[Graph, DocumentState]:
     """Decode an image. Raises msgspec.DecodeError, which names the invalid field."""
     image = _decode(data)
     graph = Graph.of(image.table, image.frontier)
-    state = State(Orders(graph.order, graph.rank))
+    state = DocumentState(Orders(graph.order, graph.rank))
     _fill(state.root, image.root)
     return graph, state
 

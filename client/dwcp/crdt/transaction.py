@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, cast
 
-from dwcp.crdt.document_state import BadEdit, State
+from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import Register, SequenceObject, SetObject
 from dwcp.crdt.sequence import ROOT_ELEMENT
@@ -99,7 +99,9 @@ class _Cut:
 class Transaction:
     """Edits on the current state. When the block has ended, `operation` contains them."""
 
-    def __init__(self, state: State, graph: Graph, heads: Collection[int] | None = None) -> None:
+    def __init__(
+        self, state: DocumentState, graph: Graph, heads: Collection[int] | None = None
+    ) -> None:
         self.operation: Operation | None = None
         self._state = state
         self._graph = graph

@@ -92,7 +92,7 @@ class VoteSig(Struct, frozen=True, array_like=True):
     sig: Signature
 
 
-State = Annotated[bytes, Meta(max_length=32)]
+StateDigest = Annotated[bytes, Meta(max_length=32)]
 """A checkpoint's state digest (32 bytes). Empty for other votes."""
 
 
@@ -107,7 +107,7 @@ class Certificate(Struct, frozen=True, array_like=True):
 
     kind: VoteKind
     header: Header
-    state: State
+    state: StateDigest
     votes: Annotated[tuple[VoteSig, ...], Meta(max_length=1024)]
 
 
@@ -139,10 +139,10 @@ class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
     kind: VoteKind
     member: MemberId
     first: Header
-    first_state: State
+    first_state: StateDigest
     first_sig: Signature
     second: Header
-    second_state: State
+    second_state: StateDigest
     second_sig: Signature
 
 

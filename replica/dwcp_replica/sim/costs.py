@@ -83,7 +83,7 @@ class _Verifier:
         self._good.add((public_key, message, signature))
 
 
-class Cluster:
+class LockstepCluster:
     """Engines that run in rounds, with counters."""
 
     def __init__(self, n: int, protocol: Protocol) -> None:
@@ -204,7 +204,7 @@ def rows() -> dict[tuple[int, str, Protocol], Cost]:
     found: dict[tuple[int, str, Protocol], Cost] = {}
     for n in SIZES:
         for protocol in PROTOCOLS:
-            cluster = Cluster(n, protocol)
+            cluster = LockstepCluster(n, protocol)
             cluster.write(1)  # the first write also starts the epoch
             found[n, "alone", protocol] = cluster.write(1)
             found[n, "stream", protocol] = cluster.write(STREAM)

@@ -65,7 +65,7 @@ class Explored:
 
 
 @dataclass(slots=True)
-class Cluster:
+class SearchCluster:
     """The cluster at the start of a search. The first `honest` engines are those of honest members.
 
     - `members`: the member of each engine. A lying member can have two engines, at the end.
@@ -100,7 +100,7 @@ def bits(mask: int) -> Iterator[int]:
 class Judge:
     """Checks the guarantees of all members together. Each combination is checked only once."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SearchCluster) -> None:
         self.epochs = 1
         self.final = 0
         self._cluster = cluster
@@ -140,7 +140,7 @@ class Judge:
 class Search(Generic[Node]):
     """The states found so far, how each was reached, and the broken guarantee, if any."""
 
-    def __init__(self, cluster: Cluster, bound: Bound, first: Node) -> None:
+    def __init__(self, cluster: SearchCluster, bound: Bound, first: Node) -> None:
         self.cluster = cluster
         self.bound = bound
         self.judge = Judge(cluster)
@@ -220,7 +220,7 @@ class Strides:
 class Paces:
     """The strides of single engines. Each is computed once."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SearchCluster) -> None:
         self.cluster = cluster
         self._found: dict[tuple[int, int], Strides] = {}
         self._useless: dict[int, int] = {}
@@ -275,7 +275,7 @@ class Paces:
 
 
 def everything(
-    cluster: Cluster, bound: Bound, stop: Callable[[], bool] = lambda: False
+    cluster: SearchCluster, bound: Bound, stop: Callable[[], bool] = lambda: False
 ) -> Explored:
     """Search all states, breadth first, so that a violation is found with the fewest steps."""
     search: Search[State] = Search(cluster, bound, cluster.start)
@@ -298,7 +298,7 @@ def everything(
     return search.explored(exhausted=True, complete=not frontier)
 
 
-def _won(cluster: Cluster) -> bool:
+def _won(cluster: SearchCluster) -> bool:
     """True if a member was found that leads a later term than the first."""
     cores = (cluster.engines.engine(state)._core for state in range(len(cluster.engines.known)))
     return any(core.active and core.view > 1 and core.primary == core.me for core in cores)
@@ -329,7 +329,9 @@ class Run:
     delays: int
 
 
-def delayed(cluster: Cluster, bound: Bound, stop: Callable[[], bool] = lambda: False) -> Explored:
+def delayed(
+    cluster: SearchCluster, bound: Bound, stop: Callable[[], bool] = lambda: False
+) -> Explored:
     """Search all whole runs with a limited number of disturbances."""
     first = Run(cluster.start, (), 0, 0)
     search: Search[Run] = Search(cluster, bound, first)
@@ -347,7 +349,7 @@ def delayed(cluster: Cluster, bound: Bound, stop: Callable[[], bool] = lambda: F
     return search.explored(exhausted=not stack)
 
 
-def _goes_on(cluster: Cluster, run: Run, delays_max: int) -> Iterator[tuple[Run, How, str]]:
+def _goes_on(cluster: SearchCluster, run: Run, delays_max: int) -> Iterator[tuple[Run, How, str]]:
     """All possible next states of a run."""
     if not run.queue:
         if run.at < len(cluster.script):
@@ -370,7 +372,7 @@ def _goes_on(cluster: Cluster, run: Run, delays_max: int) -> Iterator[tuple[Run,
             yield Run(state, (*run.queue, *sent), run.at, run.delays + 1), (crash,), wrong
 
 
-def arrives(cluster: Cluster, state: State, number: int) -> tuple[State, list[int], str]:
+def arrives(cluster: SearchCluster, state: State, number: int) -> tuple[State, list[int], str]:
     """Deliver an input to its member. If the member is a liar with two engines, both receive it."""
     after, wrong = list(state), ""
     sent: list[int] = []

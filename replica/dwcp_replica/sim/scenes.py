@@ -20,7 +20,7 @@ from dwcp.wire.records import Protocol
 from dwcp_replica.core.effects import Alarm, Received
 from dwcp_replica.sim import turns
 from dwcp_replica.sim.engines import Together
-from dwcp_replica.sim.explore import Bound, Cluster, Explored, delayed, everything
+from dwcp_replica.sim.explore import Bound, Explored, SearchCluster, delayed, everything
 from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.stage import Stage
 from dwcp_replica.sim.turns import BODIES
@@ -28,7 +28,7 @@ from dwcp_replica.sim.turns import BODIES
 WAITS: Final = 3
 
 
-def two_faces_pbft() -> Cluster:
+def two_faces_pbft() -> SearchCluster:
     """PBFT's primary proposes two entries for the same index and votes for both.
 
     The epoch may end.
@@ -44,7 +44,7 @@ def two_faces_pbft() -> Cluster:
     return stage.cluster
 
 
-def two_faces_raft() -> Cluster:
+def two_faces_raft() -> SearchCluster:
     """Raft's leader consists of two engines with one key and different entries.
 
     The epoch may end.
@@ -57,7 +57,7 @@ def two_faces_raft() -> Cluster:
     return stage.cluster
 
 
-def one_certificate(*, later: bool = False) -> Cluster:
+def one_certificate(*, later: bool = False) -> SearchCluster:
     """An honest primary proposes an entry. A liar votes for it, so only one member has its CC.
 
     This happens in the first epoch, or with `later` in the second one.
@@ -75,7 +75,7 @@ def one_certificate(*, later: bool = False) -> Cluster:
     return stage.cluster
 
 
-def seal_sets() -> Cluster:
+def seal_sets() -> SearchCluster:
     """An entry is final only at the primary, because of a liar's votes. The epoch may end.
 
     The next primary of the slot does not have the entry. The liar's SEAL shows nothing, or an entry
@@ -100,7 +100,7 @@ def seal_sets() -> Cluster:
     return stage.cluster
 
 
-def lying_switch(*, admin: bool) -> Cluster:
+def lying_switch(*, admin: bool) -> SearchCluster:
     """Only the primary wants to end the epoch. It proposes this, and sends false proofs and PANICs.
 
     It uses its own request, or an order that the admin has signed for another epoch.
@@ -117,7 +117,7 @@ def lying_switch(*, admin: bool) -> Cluster:
     return stage.cluster
 
 
-def slot(*, late: bool, one_start: bool = False) -> Cluster:
+def slot(*, late: bool, one_start: bool = False) -> SearchCluster:
     """All members have sealed the epoch.
 
     The slot's primary lies and votes for two different values.
@@ -151,7 +151,7 @@ def slot(*, late: bool, one_start: bool = False) -> Cluster:
     return stage.cluster
 
 
-def whole(protocol: Protocol, *, crashes: bool, liar: int | None = None) -> Cluster:
+def whole(protocol: Protocol, *, crashes: bool, liar: int | None = None) -> SearchCluster:
     """A run through two epochs: two requests, PANICs during the second one, and two more requests.
 
     A lying member consists of two engines with one key. One of them has proposed a different entry
@@ -178,7 +178,7 @@ class Scene:
     """A scene, how it is searched, and the limits for a short and a long search."""
 
     what: str
-    begin: Callable[[], Cluster]
+    begin: Callable[[], SearchCluster]
     how: Literal["everything", "delayed"]
     short: Bound
     long: Bound

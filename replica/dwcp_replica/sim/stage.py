@@ -49,7 +49,7 @@ from dwcp_replica.core.effects import Alarm, Received, Submit, Tick
 from dwcp_replica.core.epochs import values
 from dwcp_replica.sim.crypto import HashSigner, HashVerifier, member_of
 from dwcp_replica.sim.engines import START_MS, Cause, Engines
-from dwcp_replica.sim.explore import Cluster, arrives, bits
+from dwcp_replica.sim.explore import SearchCluster, arrives, bits
 from dwcp_replica.sim.host import WALL_START_MS
 
 MEMBERS: Final = 4
@@ -87,7 +87,7 @@ class Stage:
         honest = tuple(me for me in range(MEMBERS) if me != liar)
         members = (*honest, liar, liar) if twins and liar is not None else honest
         start = tuple(map(self.engines.begin, members))
-        self.cluster = Cluster("", self.engines, members, len(honest), start, liar=liar)
+        self.cluster = SearchCluster("", self.engines, members, len(honest), start, liar=liar)
         self.now_ms = START_MS
         self._sequence = 0
 

@@ -34,7 +34,7 @@ from dwcp.wire.peer import (
 from dwcp.wire.records import scope_of
 from dwcp_replica.core.effects import Received
 from dwcp_replica.sim.engines import Together
-from dwcp_replica.sim.explore import Cluster
+from dwcp_replica.sim.explore import SearchCluster
 from dwcp_replica.sim.stage import Stage
 
 BODIES: Final = frozenset({"FetchBodies", "Bodies"})
@@ -54,7 +54,7 @@ def _sealed(stage: Stage) -> list[Seal]:
     return [stage.sent_seal(0), bare, stage.sent_seal(2), stage.sent_seal(3)]
 
 
-def slot_third() -> Cluster:
+def slot_third() -> SearchCluster:
     """The third view of the slot.
 
     The first view prepared a value, and the second decided another one.
@@ -117,7 +117,7 @@ def _unproven(view: int, value: SlotValue) -> SlotCertificate:
 RAFT_KINDS: Final = frozenset({"VoteRequest", "PreVote", "Vote", "Append", "Prepare", "Commit"})
 
 
-def raft_election() -> Cluster:
+def raft_election() -> SearchCluster:
     """A lying leader stops.
 
     Member 1 has the CC of its first entry, member 2 a second entry, 3 neither.
@@ -142,7 +142,7 @@ def raft_election() -> Cluster:
     return stage.cluster
 
 
-def raft_committed() -> Cluster:
+def raft_committed() -> SearchCluster:
     """Only the honest leader knows that its second entry is committed. Member 1 lacks this entry.
 
     Only member 1 has the certificate of the first entry. The leader is disconnected, and member 1
@@ -170,7 +170,7 @@ def raft_committed() -> Cluster:
 VIEW_KINDS: Final = frozenset({"ViewChange", "NewView", *BODIES})
 
 
-def view_change() -> Cluster:
+def view_change() -> SearchCluster:
     """An entry is final only at the first primary, because of a liar's votes.
 
     The next one lacks it.
@@ -196,7 +196,7 @@ def view_change() -> Cluster:
     return stage.cluster
 
 
-def old_panics() -> Cluster:
+def old_panics() -> SearchCluster:
     """PANICs of two honest members have ended an epoch. A liar sends them again in the next one."""
     stage = Stage("pbft", liar=3)
     stage.next_epoch(0, 2)
@@ -207,7 +207,7 @@ def old_panics() -> Cluster:
     return stage.cluster
 
 
-def two_terms() -> Cluster:
+def two_terms() -> SearchCluster:
     """Only member 3 has the certificate of a lying primary's entry. The next view began without it.
 
     Only the honest primary of that view has the certificate of the view's first entry. The epoch

@@ -6,13 +6,13 @@ import pytest
 
 from dwcp.wire.peer import Commit, PeerMessage
 from dwcp.wire.quorum import quorum
-from dwcp_replica.sim.costs import SIZES, Cluster
+from dwcp_replica.sim.costs import SIZES, LockstepCluster
 from replica.core.conversation import Conversation
 
 
 @pytest.mark.parametrize("n", SIZES)
 def test_a_lone_write_costs_so_much(n: int) -> None:
-    cluster = Cluster(n, "raft")
+    cluster = LockstepCluster(n, "raft")
     cluster.write(1)
     cost = cluster.write(1)
     q, others = quorum(n, "Byzantine"), n - 1
@@ -20,7 +20,7 @@ def test_a_lone_write_costs_so_much(n: int) -> None:
     assert cost.messages == 3 * others + 2 * (q - 1)
     assert cost.signed == 1 + others + q
     assert cost.syncs == n + q
-    pbft = Cluster(n, "pbft").write(1)
+    pbft = LockstepCluster(n, "pbft").write(1)
     assert cost.messages < pbft.messages
     assert cost.signed < pbft.signed
     assert cost.checked <= pbft.checked
