@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from dwcp.wire.documents import Operation, Receipt, receipt_signing_bytes
+from dwcp.wire.quorum import faults
 from dwcp.wire.signing import SIGNATURE_BYTES, Scope, Signer, Verifier
 
 OUTBOX_MAX: Final = 10_000
@@ -30,7 +31,7 @@ class Voters:
     @property
     def faults_max(self) -> int:
         """f, the number of members that may lie."""
-        return (len(self.keys) - 1) // 3
+        return faults(len(self.keys))
 
 
 def make_receipt(
