@@ -1,6 +1,6 @@
 """Mutated copies of every message between members, delivered just before the message itself.
 
-The messages are those of busy lives, so that every kind is met where an engine could take it.
+The messages are those of busy runs, so that every kind is met where an engine could take it.
 """
 
 from __future__ import annotations
@@ -59,19 +59,19 @@ UNHEARD: frozenset[str] = frozenset()
 """Message kinds that a PBFT engine always refuses, as test_fuzz.py checks. If you make the
 engine accept one, add a scenario with it here and remove it from this list."""
 KINDS = {kind.__name__ for kind in get_args(PeerMessage)} - UNHEARD
-LIVES_MAX = 20_000
+RUNS_MAX = 20_000
 
 
 Hear = Callable[[Replica, int, PeerMessage], None]
 """Called with an engine, a sender and a message just before the engine gets it."""
 
 
-Live = Callable[[Hear], None]
+Script = Callable[[Hear], None]
 """A scenario that runs to its end, whatever messages are injected."""
 
 
 class Interference:
-    """Lives of a cluster in which every message comes with mutated copies."""
+    """Runs of a cluster in which every message comes with mutated copies."""
 
     def __init__(self, tally: Tally, draw: Random) -> None:
         self.tally = tally
@@ -80,18 +80,18 @@ class Interference:
         self.heard: set[str] = set()
 
     def run(self) -> None:
-        """Live until every kind has had its frames."""
-        brings: dict[Live, set[str]] = {live: set(KINDS) for live in LIVES}
-        for _ in range(LIVES_MAX):
+        """Run until every kind has had its frames."""
+        brings: dict[Script, set[str]] = {script: set(KINDS) for script in SCRIPTS}
+        for _ in range(RUNS_MAX):
             wanted = {kind for kind in KINDS if self.tally.room(kind) > 0}
             if not wanted:
                 return
-            for live in LIVES:
-                if brings[live] & wanted:
-                    self.heard = brings[live] = set()
-                    live(self.disturb)
+            for script in SCRIPTS:
+                if brings[script] & wanted:
+                    self.heard = brings[script] = set()
+                    script(self.disturb)
             missing = sorted(KINDS - set(self.tally.counts))
-            assert not missing, f"{missing} occur in no life: write one in {__name__}"
+            assert not missing, f"{missing} occur in no run: write one in {__name__}"
         raise AssertionError(f"too rare: {self.tally.lines()}")
 
     def disturb(self, engine: Replica, sender: int, message: PeerMessage) -> None:
@@ -215,7 +215,7 @@ def answers_only(ready: Ready) -> bool:
     )
 
 
-# --- lives in which every kind of message occurs ------------------------------------------
+# --- runs in which every kind of message occurs ------------------------------------------
 
 
 def cluster(hear: Hear, interval: int, protocol: Protocol = "pbft") -> Conversation:
@@ -329,24 +329,24 @@ def a_state_is_fetched(hear: Hear) -> None:
     for seed in range(1, 40):
         cut = Cut((3,), 100, 1500)
         setting = Setting(4, 60, 2, {}, (cut,), Link(1, 3))
-        life = Simulation(replace(setting.scenario(seed), real=False))
-        for host in life.hosts:
-            heard_by(life, host, hear, heard)
-        report = life.run()
+        sim = Simulation(replace(setting.scenario(seed), real=False))
+        for host in sim.hosts:
+            heard_by(sim, host, hear, heard)
+        report = sim.run()
         assert report.operations == 60
-        for host in life.hosts:  # what a member asks that has lost its state
+        for host in sim.hosts:  # what a member asks that has lost its state
             hear(host.core, (host.me + 1) % 4, FetchCheckpoint(0))
         if {"FetchState", "StateChunk", "StableCheckpoint"} <= heard:
             return
-    raise AssertionError(f"no state was fetched in so many lives: {sorted(heard)}")
+    raise AssertionError(f"no state was fetched in so many runs: {sorted(heard)}")
 
 
-def heard_by(life: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
+def heard_by(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
     """Hear all that this host gets."""
     receive = host.receive
 
     def tapped(sender: bytes, frame: PeerMessage | bytes) -> None:
-        assert not isinstance(frame, bytes), "only lives with real signatures encode"
+        assert not isinstance(frame, bytes), "only runs with real signatures encode"
         if host.up:
             heard.add(type(frame).__name__)
             place = host.places.get(sender)
@@ -492,7 +492,7 @@ def a_view_is_begun_twice(hear: Hear) -> None:
     assert {r.standing().record.barred for r in talk.replicas} == {(0,)}
 
 
-LIVES = (
+SCRIPTS = (
     raft_passes_the_lead_on,
     epochs_follow_each_other,
     a_new_member_joins,

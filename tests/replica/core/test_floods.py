@@ -135,7 +135,7 @@ def test_questions_are_not_answered_without_a_limit() -> None:
 
 
 def test_answers_that_bring_nothing_are_not_asked_for_again_at_once() -> None:
-    """A member claims a stable checkpoint that it does not have, and shows what is known (life
+    """A member claims a stable checkpoint that it does not have, and shows what is known (run
     43895082): each answer would be the next question's cause."""
     talk = Conversation(interval=100)
     for value in range(3):

@@ -20,7 +20,7 @@ from dwcp_replica.core.state import Core
 from dwcp_replica.sim.bug_hunt import Patches
 from dwcp_replica.sim.raft_bugs import vote_without_log_check
 from replica.core.conversation import Conversation
-from replica.core.interference import KINDS, LIVES, Interference, raft_passes_the_lead_on
+from replica.core.interference import KINDS, SCRIPTS, Interference, raft_passes_the_lead_on
 from replica.mutations import Tally, smallest
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "600"))
@@ -75,8 +75,8 @@ def test_every_kind_is_heard_in_some_life() -> None:
     def hear(_engine: Replica, _sender: int, message: PeerMessage) -> None:
         heard.add(type(message).__name__)
 
-    for live in LIVES:
-        live(hear)
+    for script in SCRIPTS:
+        script(hear)
     assert heard == KINDS
 
 

@@ -16,7 +16,7 @@ from dwcp_replica.sim.latency import wide_area
 from dwcp_replica.sim.leader_placement import Anywhere, Deceived, Placing
 from dwcp_replica.sim.scenario import derive
 
-LIVES = int(os.environ.get("DWCP_SIM_PLACING", "5"))
+RUNS = int(os.environ.get("DWCP_SIM_PLACING", "5"))
 CLIENT = "Frankfurt"
 
 
@@ -93,9 +93,9 @@ def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
     assert sum(call.returned_ms is not None for call in calls) >= 199, "nobody waits for long"
 
 
-@pytest.mark.parametrize("seed", range(LIVES))
+@pytest.mark.parametrize("seed", range(RUNS))
 def test_no_promise_depends_on_who_is_believed_to_be_near(seed: int) -> None:
     """Faults, liars, and leaders that hand over to wherever the dice say."""
-    print(f"replay: pytest {__file__} -k 'depends and {seed}'  # DWCP_SIM_PLACING={LIVES}")
+    print(f"replay: pytest {__file__} -k 'depends and {seed}'  # DWCP_SIM_PLACING={RUNS}")
     sim = Anywhere(derive(seed))
     sim.run()

@@ -12,10 +12,10 @@ import pytest
 from dwcp_replica.sim.run import Simulation
 from replica.sequences import replay, scenario_of
 
-LIVES = int(os.environ.get("DWCP_SEQUENCES", "8"))
+RUNS = int(os.environ.get("DWCP_SEQUENCES", "8"))
 
 
-@pytest.mark.parametrize("seed", range(1, 1 + LIVES))
+@pytest.mark.parametrize("seed", range(1, 1 + RUNS))
 def test_no_sequence_of_a_liar_stops_or_convicts_anybody(seed: int) -> None:
     print(f"replay: {replay(seed)}")
     scenario = scenario_of(seed)

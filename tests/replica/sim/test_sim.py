@@ -53,7 +53,7 @@ FREQUENT = {
 def test_fixed_seeds(first: int) -> None:
     REACHED.clear()
     reports = [simulate(seed) for seed in range(first, first + 25)]
-    assert REACHED >= FREQUENT, "lives no longer contain what they did: see scenario.py"
+    assert REACHED >= FREQUENT, "runs no longer contain what they did: see scenario.py"
     assert all(report.operations == 20 for report in reports)
     assert sum(report.views > 1 for report in reports) > 15, "the faults must bite"
     assert sum(report.crashes > 0 for report in reports) > 15
@@ -110,7 +110,7 @@ def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     summary = campaign(
         secrets.randbits(32), lambda _: time.process_time() - began_s > seconds, failures.append
     )
-    print(f"{summary.runs} lives, {summary.recovered_ms_max} virtual ms at most to recover")
+    print(f"{summary.runs} runs, {summary.recovered_ms_max} virtual ms at most to recover")
     assert not failures, [f"{failed.what}\nreplay: {failed.replay}" for failed in failures]
     assert summary.with_crash_or_view_change > summary.runs / 2
 

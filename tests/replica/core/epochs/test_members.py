@@ -169,7 +169,7 @@ def test_own_tail_is_not_taken_for_final(member: int) -> None:
 
 def test_entries_above_a_start_that_is_not_held_wait_for_it() -> None:
     """Somebody shows them to a member that fetches what lies below: executed, they would be
-    executed first (life 2439)."""
+    executed first (run 2439)."""
     talk = served(3)
     talk.isolate(3)
     talk.submit(0, "b", "unseen")
