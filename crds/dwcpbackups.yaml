@@ -19,7 +19,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: Backups of a cluster, once or again and again.
+        description: A one-time or recurring backup of a cluster.
         type: object
         required:
         - spec
@@ -27,7 +27,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What is to be backed up, where to, and how often.
+            description: The cluster to back up, the destination and the schedule.
             type: object
             required:
             - cluster
@@ -98,7 +98,8 @@ spec:
                 maximum: 1000
                 minimum: 1
               keepDays:
-                description: Also keep all backups that are needed to restore the last so many days.
+                description: Also keep the backups that are needed to restore data from up to this many
+                  days ago.
                 type: integer
                 default: 0
                 maximum: 36500
@@ -120,7 +121,7 @@ spec:
               message: 'spec.cluster and spec.claim cannot be changed: create another DWCPBackup'
               reason: FieldValueForbidden
           status:
-            description: What has been taken.
+            description: The observed state of the backups.
             type: object
             properties:
               observedGeneration:
@@ -178,11 +179,11 @@ spec:
                 type: string
                 format: date-time
               conditions:
-                description: Complete.
+                description: The only condition type is Complete.
                 type: array
                 default: []
                 items:
-                  description: Whether the last attempt gave a backup that holds.
+                  description: Whether the last attempt produced a valid backup.
                   type: object
                   required:
                   - type

@@ -21,7 +21,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A cluster of members that keeps small, precious state.
+        description: 'A DWCP cluster: a replicated key-value store for small amounts of critical data.'
         type: object
         required:
         - spec
@@ -29,7 +29,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: What the user wants.
+            description: The desired state of the cluster.
             type: object
             properties:
               trust:
@@ -70,7 +70,7 @@ spec:
                     type: boolean
                     default: true
                   pinned:
-                    description: Keep the current mode, whatever the network is like.
+                    description: Keep the current mode, regardless of network conditions.
                     type: boolean
                     default: false
                   roundTripLowMs:
@@ -103,7 +103,8 @@ spec:
                     maximum: 99
                     minimum: 0
                   dwellSeconds:
-                    description: How long the measurements must ask for another mode before it is used.
+                    description: How long the measurements must favor another mode before the cluster
+                      switches.
                     type: integer
                     default: 20
                     maximum: 86400
@@ -141,7 +142,7 @@ spec:
                     minimum: 0
                   reporting:
                     description: Percentage of members that report their measurements to the others. Reports
-                      of less than a quorum decide nothing.
+                      have no effect unless a quorum sends them.
                     type: integer
                     default: 100
                     maximum: 100
@@ -154,7 +155,7 @@ spec:
                     maximum: 100
                     minimum: 0
                   placing:
-                    description: Percentage of members that hand over their lead to a member with a much
+                    description: Percentage of members that transfer leadership to a member with a much
                       better position in the network.
                     type: integer
                     default: 100
@@ -242,7 +243,7 @@ spec:
                     default: []
                     maxItems: 32
                     items:
-                      description: A taint of nodes that members put up with, as in a Pod.
+                      description: A node taint that members tolerate, as in a Pod.
                       type: object
                       properties:
                         key:
@@ -273,15 +274,15 @@ spec:
                     maxLength: 253
                     minLength: 1
                   sites:
-                    description: Sites among which members are distributed in turn. A cluster of four
-                      on four sites survives the loss of any site. If absent, members are spread over
-                      the zones of the nodes.
+                    description: Sites to which members are assigned round-robin. A cluster of four on
+                      four sites survives the loss of any site. If absent, members are spread over the
+                      zones of the nodes.
                     type: array
                     default: []
                     maxItems: 31
                     items:
-                      description: 'A place of which members are a part: a data centre, a zone, a group
-                        of nodes.'
+                      description: A location where members run, such as a data center, a zone or a group
+                        of nodes.
                       type: object
                       required:
                       - name
@@ -406,7 +407,7 @@ spec:
                     maximum: 100
                     minimum: 0
               replaceAfter:
-                description: 'Replace a member that has not voted, or has lagged, for this time, if the
+                description: 'Replace a member that has not voted, or has lagged, for this long, if the
                   others have a quorum: 30s or more. 0s means never; use it before long maintenance. A
                   member that lost its volume, or is proven to lie, is replaced at once.'
                 type: string
@@ -452,7 +453,7 @@ spec:
                 x-kubernetes-list-type: set
               documents:
                 description: Settings of shared documents. If absent, the settings that administrators
-                  made through a client stay.
+                  made through a client are kept.
                 type: object
                 properties:
                   strategies:
@@ -461,8 +462,7 @@ spec:
                     default: []
                     maxItems: 64
                     items:
-                      description: Which strategy shows the conflicts of some documents. The longest match
-                        wins.
+                      description: The conflict strategy for a set of documents. The longest match wins.
                       type: object
                       required:
                       - strategy
@@ -524,7 +524,7 @@ spec:
                           maxItems: 64
                           minItems: 1
                           items:
-                            description: How high one client's values rank.
+                            description: The priority of one client's values.
                             type: object
                             required:
                             - client
@@ -557,7 +557,7 @@ spec:
                     minimum: 1
               access:
                 description: What each client may do. A client without an entry may do everything. If
-                  the field is absent, the rights that administrators set through a client stay.
+                  the field is absent, the rights that administrators set through a client are kept.
                 type: array
                 maxItems: 16
                 items:
@@ -599,7 +599,7 @@ spec:
               tls:
                 description: TLS for clients of the members. If absent, requests and answers are signed
                   but not encrypted. Without secretName, members use their own certificates, which clients
-                  verify by the genesis. Local clusters always do this.
+                  verify against the genesis. Local clusters always do this.
                 type: object
                 properties:
                   secretName:
@@ -609,7 +609,7 @@ spec:
                     maxLength: 253
                     minLength: 1
                   issuer:
-                    description: Let this issuer of cert-manager create the Secret.
+                    description: The cert-manager issuer that creates the Secret.
                     type: object
                     required:
                     - name
@@ -637,7 +637,7 @@ spec:
                 type: object
                 properties:
                   replicas:
-                    description: Number of gateways. If one fails, its users continue at another one.
+                    description: Number of gateways. If one fails, its users fail over to another one.
                     type: integer
                     format: int32
                     default: 2
@@ -670,7 +670,8 @@ spec:
                         maxLength: 253
                         minLength: 1
                       clients:
-                        description: Further clients as which users may act. The gateways get their keys.
+                        description: Additional clients that users may act as. The gateways get their
+                          keys.
                         type: array
                         default: []
                         maxItems: 16
@@ -694,7 +695,7 @@ spec:
                         maxLength: 253
                         minLength: 1
                       issuer:
-                        description: Let this issuer of cert-manager create the Secret.
+                        description: The cert-manager issuer that creates the Secret.
                         type: object
                         required:
                         - name
@@ -765,13 +766,13 @@ spec:
                         type: string
                         pattern: ^[0-9a-f]{32}$
                       volumes:
-                        description: One volume for each member that the old cluster had last. If spec.replicas
-                          is another number, the cluster is scaled once these members are back.
+                        description: One volume for each member of the old cluster. If spec.replicas differs
+                          from their number, the cluster is scaled once these members are back.
                         type: array
                         maxItems: 31
                         minItems: 1
                         items:
-                          description: A retained volume and the member whose key lies on it.
+                          description: A retained volume and the member whose key it holds.
                           type: object
                           required:
                           - member
@@ -860,8 +861,8 @@ spec:
                         type: string
                         pattern: ^[0-9a-f]{64}$
                       acceptedLoss:
-                        description: 'If the old cluster has lost its quorum for good: what may be lost,
-                          in your words. The new cluster''s genesis records this text.'
+                        description: If the old cluster has permanently lost its quorum, describe the
+                          data loss that you accept. The new cluster's genesis records this text.
                         type: string
                         default: ''
                         maxLength: 1024
@@ -984,8 +985,8 @@ spec:
               message: 'spec.bootstrap cannot be changed: it is read once, when the cluster is created'
               reason: FieldValueForbidden
           status:
-            description: What is. Whatever one member says of itself is a claim; epoch, view, primary
-              and mode stand here when f+1 verified reports agree on them.
+            description: The observed state of the cluster. A member's report about itself may be false,
+              so epoch, view, primary and mode are shown only when f+1 verified reports agree.
             type: object
             properties:
               observedGeneration:
@@ -1000,7 +1001,8 @@ spec:
                 - Hybrid
                 - Internet
               modeReason:
-                description: 'Why this mode runs, such as "Datacenter: 1.1 ms to a quorum, below 4 ms".'
+                description: 'Why this mode is active, such as "Datacenter: 1.1 ms to a quorum, below
+                  4 ms".'
                 type: string
                 default: ''
               summary:
@@ -1012,7 +1014,7 @@ spec:
                 type: array
                 default: []
                 items:
-                  description: A change of the mode that runs, whatever caused it.
+                  description: A change of the active mode, for any reason.
                   type: object
                   required:
                   - time
@@ -1080,7 +1082,7 @@ spec:
                     description: Jitter of the round trip, in microseconds.
                     type: integer
                   lossPpm:
-                    description: Repeated TCP segments per million.
+                    description: Retransmitted TCP segments per million.
                     type: integer
                   bandwidthKbps:
                     description: Bandwidth to a quorum, in kilobits per second.
@@ -1186,7 +1188,7 @@ spec:
                             default: []
                             maxItems: 32
                             items:
-                              description: A taint of nodes that members put up with, as in a Pod.
+                              description: A node taint that members tolerate, as in a Pod.
                               type: object
                               properties:
                                 key:
@@ -1218,15 +1220,15 @@ spec:
                             maxLength: 253
                             minLength: 1
                           sites:
-                            description: Sites among which members are distributed in turn. A cluster
-                              of four on four sites survives the loss of any site. If absent, members
-                              are spread over the zones of the nodes.
+                            description: Sites to which members are assigned round-robin. A cluster of
+                              four on four sites survives the loss of any site. If absent, members are
+                              spread over the zones of the nodes.
                             type: array
                             default: []
                             maxItems: 31
                             items:
-                              description: 'A place of which members are a part: a data centre, a zone,
-                                a group of nodes.'
+                              description: A location where members run, such as a data center, a zone
+                                or a group of nodes.
                               type: object
                               required:
                               - name
@@ -1260,7 +1262,7 @@ spec:
                             minimum: 0
                           reporting:
                             description: Percentage of members that report their measurements to the others.
-                              Reports of less than a quorum decide nothing.
+                              Reports have no effect unless a quorum sends them.
                             type: integer
                             default: 100
                             maximum: 100
@@ -1273,7 +1275,7 @@ spec:
                             maximum: 100
                             minimum: 0
                           placing:
-                            description: Percentage of members that hand over their lead to a member with
+                            description: Percentage of members that transfer leadership to a member with
                               a much better position in the network.
                             type: integer
                             default: 100
@@ -1313,7 +1315,7 @@ spec:
                         type: string
                         maxLength: 253
                   failed:
-                    description: A revision that was given up, because a member did not come back with
+                    description: A revision that was abandoned because a member did not come back with
                       it. Change the resource to try again.
                     type: string
               membership:
@@ -1381,7 +1383,7 @@ spec:
                       description: Either "everything" or a digest of the client's entry in spec.access.
                       type: string
                     index:
-                      description: The log entry from which on these rights apply.
+                      description: The log entry at which these rights took effect.
                       type: integer
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
@@ -1408,7 +1410,7 @@ spec:
                 type: array
                 default: []
                 items:
-                  description: One member, as its own signed report shows it.
+                  description: The status of one member, based on its signed report.
                   type: object
                   required:
                   - name
@@ -1449,11 +1451,11 @@ spec:
                       description: Whether the member votes.
                       type: boolean
                     healthy:
-                      description: Whether the member has committed recently, or is idle and able to,
-                        as it reports itself.
+                      description: Whether the member reports that it has committed recently, or is idle
+                        and able to commit.
                       type: boolean
                     illness:
-                      description: Why the member is not healthy, as it reports itself.
+                      description: The reason that the member reports for being unhealthy.
                       type: string
                       maxLength: 300
                     suspicion:
@@ -1475,8 +1477,8 @@ spec:
                       type: string
                       format: date-time
                     failingSince:
-                      description: Since when the member has not voted, or has lagged, while the others
-                        had a quorum.
+                      description: When the member stopped voting or began to lag while the others had
+                        a quorum.
                       type: string
                       format: date-time
                     node:
@@ -1497,7 +1499,7 @@ spec:
                 type: array
                 default: []
                 items:
-                  description: One aspect of the cluster's state, as Kubernetes conditions are.
+                  description: A Kubernetes condition that describes one aspect of the cluster's state.
                   type: object
                   required:
                   - type
@@ -1569,7 +1571,7 @@ spec:
     - name: Ready
       type: string
       jsonPath: .status.ready
-      description: Ready members of all members
+      description: Ready members out of all members
     - name: Status
       type: string
       jsonPath: .status.summary
@@ -1577,7 +1579,7 @@ spec:
     - name: Mode
       type: string
       jsonPath: .status.mode
-      description: The mode that runs
+      description: The current mode
     - name: Epoch
       type: integer
       jsonPath: .status.epoch
@@ -1597,5 +1599,5 @@ spec:
     - name: Mode reason
       type: string
       jsonPath: .status.modeReason
-      description: Why this mode runs
+      description: Why this mode is active
       priority: 1

@@ -4,7 +4,7 @@ image:
   tag: ""
   # Use this digest instead of the tag: sha256:...
   digest: ""
-  # For the operator and the members. Default: Kubernetes' own.
+  # For the operator and the members. Default: the Kubernetes default.
   pullPolicy: ""
 imagePullSecrets: []
 

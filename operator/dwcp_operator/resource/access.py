@@ -50,7 +50,7 @@ class Tls(Model):
     """A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it. Renewed certificates
     take effect without a restart. Absent: DWCP creates the certificates."""
     issuer: Issuer | None = None
-    """Let this issuer of cert-manager create the Secret."""
+    """The cert-manager issuer that creates the Secret."""
 
     @model_validator(mode="after")
     def _issues_into_a_secret(self) -> Self:
@@ -79,7 +79,7 @@ class GatewayUsers(Model):
     """A Secret whose key `users` contains a line for each user, as `dwcp gateway-user` prints it.
     Changes take effect without a restart."""
     clients: Annotated[tuple[Label, ...], Field(strict=False, max_length=CLIENTS_MAX), Unique] = ()
-    """Further clients as which users may act. The gateways get their keys."""
+    """Additional clients that users may act as. The gateways get their keys."""
 
 
 class Gateway(Model):
@@ -88,7 +88,7 @@ class Gateway(Model):
     replicas: Annotated[
         int, Field(ge=1, le=GATEWAY_REPLICAS_MAX, json_schema_extra={"format": "int32"})
     ] = 2
-    """Number of gateways. If one fails, its users continue at another one."""
+    """Number of gateways. If one fails, its users fail over to another one."""
     client: Label | None = None
     """The client that the gateways use. Their users have its rights. Default: the first of
     spec.clients."""
@@ -153,11 +153,11 @@ class AccessStatus(Model):
     rights: str
     """Either "everything" or a digest of the client's entry in spec.access."""
     index: int
-    """The log entry from which on these rights apply."""
+    """The log entry at which these rights took effect."""
 
 
 class GatewayStatus(Model):
-    """The gateways that run."""
+    """The status of the gateways."""
 
     endpoint: str
     """The address of the gateways."""

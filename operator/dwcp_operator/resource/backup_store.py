@@ -19,7 +19,7 @@ _Name = Annotated[str, Field(min_length=1, max_length=253)]
 
 
 class S3(Model):
-    """A place in an S3-compatible store."""
+    """A location in an S3-compatible store."""
 
     url: Annotated[str, Field(max_length=512, pattern="^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$")]
     """Bucket and prefix, such as s3://backups/demo. The bucket must exist."""

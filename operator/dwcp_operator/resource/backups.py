@@ -18,7 +18,7 @@ SHORT_NAMES: Final = ("dwcpb",)
 
 
 class BackupSpec(BackupStore):
-    """What is to be backed up, where to, and how often."""
+    """The cluster to back up, the destination and the schedule."""
 
     cluster: Label
     """Name of the DWCPCluster, in the same namespace."""
@@ -31,7 +31,7 @@ class BackupSpec(BackupStore):
     """Number of full backups to keep, each with its incremental backups. Older ones are deleted
     after each backup."""
     keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
-    """Also keep all backups that are needed to restore the last so many days."""
+    """Also keep the backups that are needed to restore data from up to this many days ago."""
     suspend: bool = False
     """Pause the backups."""
 
@@ -48,7 +48,7 @@ class BackupSpec(BackupStore):
 
 
 class BackupCondition(Model):
-    """Whether the last attempt gave a backup that holds."""
+    """Whether the last attempt produced a valid backup."""
 
     type: Literal["Complete"]
     """The condition."""
@@ -86,7 +86,7 @@ class BackupTaken(Model):
 
 
 class BackupStatus(Model):
-    """What has been taken."""
+    """The observed state of the backups."""
 
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on."""
@@ -99,7 +99,7 @@ class BackupStatus(Model):
     tried_at: Time | None = None
     """When the last attempt ended."""
     conditions: Annotated[tuple[BackupCondition, ...], Field(strict=False)] = ()
-    """Complete."""
+    """The only condition type is Complete."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""
@@ -107,7 +107,7 @@ class BackupStatus(Model):
 
 
 class DWCPBackup(Model):
-    """Backups of a cluster, once or again and again."""
+    """A one-time or recurring backup of a cluster."""
 
     api_version: Literal["dwcp.dev/v1alpha1"]
     kind: Literal["DWCPBackup"]

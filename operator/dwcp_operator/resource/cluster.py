@@ -97,7 +97,7 @@ class Storage(Model):
 
 
 class AdoptedVolume(Model):
-    """A retained volume and the member whose key lies on it."""
+    """A retained volume and the member whose key it holds."""
 
     member: Label
     """Name of the member, such as demo-0."""
@@ -114,12 +114,12 @@ class Adopt(Model):
         tuple[AdoptedVolume, ...],
         Field(strict=False, min_length=1, max_length=rules.REPLICAS_MAX),
     ]
-    """One volume for each member that the old cluster had last. If spec.replicas is another number,
+    """One volume for each member of the old cluster. If spec.replicas differs from their number,
     the cluster is scaled once these members are back."""
 
 
 class BackupSource(BackupStore):
-    """A backup that another cluster's members have signed for."""
+    """A backup that another cluster's members have signed."""
 
     file: (
         Annotated[
@@ -138,8 +138,8 @@ class BackupSource(BackupStore):
     """Genesis hash of the cluster that was backed up, from its status or from the DWCPBackup: 64
     hex digits. Everything else in the backup is checked against it."""
     accepted_loss: Annotated[str, Field(max_length=1024)] = ""
-    """If the old cluster has lost its quorum for good: what may be lost, in your words. The new
-    cluster's genesis records this text."""
+    """If the old cluster has permanently lost its quorum, describe the data loss that you accept.
+    The new cluster's genesis records this text."""
 
     @model_validator(mode="after")
     def _names_a_backup(self) -> Self:
@@ -149,7 +149,7 @@ class BackupSource(BackupStore):
 
 
 class Bootstrap(Model):
-    """How the cluster begins: exactly one of the fields."""
+    """The source of a new cluster's data. Set exactly one field."""
 
     adopt: Adopt | None = None
     """Start from the retained volumes of a deleted cluster with the same name."""
@@ -164,7 +164,7 @@ class Bootstrap(Model):
 
 
 class ClusterSpec(Model):
-    """What the user wants."""
+    """The desired state of the cluster."""
 
     trust: Literal["Byzantine", "Crash"] = "Byzantine"
     """Which faults the cluster tolerates. Byzantine: some members may lie, be compromised or stop.
@@ -200,7 +200,7 @@ class ClusterSpec(Model):
     """Send OpenTelemetry traces from members and gateways. Absent: off. A change restarts members
     one at a time."""
     replace_after: Annotated[str, DURATION, checked(rules.replace_after_problem)] = "1800s"
-    """Replace a member that has not voted, or has lagged, for this time, if the others have a
+    """Replace a member that has not voted, or has lagged, for this long, if the others have a
     quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
     volume, or is proven to lie, is replaced at once."""
     hibernate: bool = False
@@ -225,14 +225,14 @@ class ClusterSpec(Model):
     change."""
     documents: Documents | None = None
     """Settings of shared documents. If absent, the settings that administrators made through a
-    client stay."""
+    client are kept."""
     access: Annotated[tuple[ClientAccess, ...], Field(strict=False, max_length=16)] | None = None
     """What each client may do. A client without an entry may do everything. If the field is absent,
-    the rights that administrators set through a client stay."""
+    the rights that administrators set through a client are kept."""
     tls: Tls | None = None
     """TLS for clients of the members. If absent, requests and answers are signed but not encrypted.
-    Without secretName, members use their own certificates, which clients verify by the genesis.
-    Local clusters always do this."""
+    Without secretName, members use their own certificates, which clients verify against the
+    genesis. Local clusters always do this."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None
@@ -286,7 +286,7 @@ class ClusterSpec(Model):
 
 
 class Condition(Model):
-    """One aspect of the cluster's state, as Kubernetes conditions are."""
+    """A Kubernetes condition that describes one aspect of the cluster's state."""
 
     type: Literal[
         "Available",
@@ -311,7 +311,7 @@ class Condition(Model):
 
 
 class MemberStatus(Model):
-    """One member, as its own signed report shows it."""
+    """The status of one member, based on its signed report."""
 
     name: str
     """The member's name. Names are never reused."""
@@ -326,9 +326,9 @@ class MemberStatus(Model):
     ready: bool
     """Whether the member votes."""
     healthy: bool | None = None
-    """Whether the member has committed recently, or is idle and able to, as it reports itself."""
+    """Whether the member reports that it has committed recently, or is idle and able to commit."""
     illness: Annotated[str, Field(max_length=300)] | None = None
-    """Why the member is not healthy, as it reports itself."""
+    """The reason that the member reports for being unhealthy."""
     suspicion: Annotated[str, Field(max_length=64)] | None = None
     """What f+1 other members report about the member: lied, unheard, silent, mute, old-epoch or
     lagging."""
@@ -341,7 +341,7 @@ class MemberStatus(Model):
     last_seen: Time | None = None
     """When the member's last verified report arrived."""
     failing_since: Time | None = None
-    """Since when the member has not voted, or has lagged, while the others had a quorum."""
+    """When the member stopped voting or began to lag while the others had a quorum."""
     node: str | None = None
     """The node on which the member runs."""
     zone: str | None = None
@@ -351,7 +351,7 @@ class MemberStatus(Model):
 
 
 class UpgradeStatus(Model):
-    """What members' Pods are made from."""
+    """The settings of the members' Pods."""
 
     revision: str
     """The revision that the spec asks for."""
@@ -360,7 +360,7 @@ class UpgradeStatus(Model):
     stable: PodTemplate | None = None
     """The last revision that all members ran. A failed update returns to it."""
     failed: str | None = None
-    """A revision that was given up, because a member did not come back with it. Change the resource
+    """A revision that was abandoned because a member did not come back with it. Change the resource
     to try again."""
 
 
@@ -380,7 +380,7 @@ class KeyRotationStatus(Model):
 
 
 class MembershipStatus(Model):
-    """Who the members are, by the newest epoch record."""
+    """The members, according to the newest epoch record."""
 
     epoch: int
     """The number of the current epoch."""
@@ -397,15 +397,15 @@ class MembershipStatus(Model):
 
 
 class ClusterStatus(Model):
-    """What is. Whatever one member says of itself is a claim; epoch, view, primary and mode
-    stand here when f+1 verified reports agree on them."""
+    """The observed state of the cluster. A member's report about itself may be false, so epoch,
+    view, primary and mode are shown only when f+1 verified reports agree."""
 
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on."""
     mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
     """The current mode."""
     mode_reason: str = ""
-    """Why this mode runs, such as "Datacenter: 1.1 ms to a quorum, below 4 ms"."""
+    """Why this mode is active, such as "Datacenter: 1.1 ms to a quorum, below 4 ms"."""
     summary: str = ""
     """The cluster's health in a few words, such as "Healthy" or "1 member down"."""
     mode_changes: Annotated[tuple[ModeChangeStatus, ...], Field(strict=False)] = ()
@@ -453,7 +453,7 @@ class ClusterStatus(Model):
 
 
 class Metadata(BaseModel):
-    """What the cluster is called; other metadata of Kubernetes is kept and not read."""
+    """The cluster's name. Other Kubernetes metadata is kept but not read."""
 
     model_config = ConfigDict(extra="allow", frozen=True, strict=True)
 
@@ -464,7 +464,7 @@ class Metadata(BaseModel):
 
 
 class DWCPCluster(Model):
-    """A cluster of members that keeps small, precious state."""
+    """A DWCP cluster: a replicated key-value store for small amounts of critical data."""
 
     api_version: Literal["dwcp.dev/v1alpha1"]
     kind: Literal["DWCPCluster"]

@@ -41,7 +41,7 @@ _COHERENT: Final[list[JsonValue]] = [
 
 
 class AuthorPriority(Model):
-    """How high one client's values rank."""
+    """The priority of one client's values."""
 
     client: Label
     """The client's name in spec.clients."""
@@ -51,7 +51,7 @@ class AuthorPriority(Model):
 
 
 class ConflictStrategy(Model):
-    """Which strategy shows the conflicts of some documents. The longest match wins."""
+    """The conflict strategy for a set of documents. The longest match wins."""
 
     model_config = ConfigDict(json_schema_extra={"x-kubernetes-validations": _COHERENT})
 

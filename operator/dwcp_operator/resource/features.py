@@ -23,13 +23,13 @@ class Features(Model):
     measuring: Percent = 100
     """Percentage of members that measure the network."""
     reporting: Percent = 100
-    """Percentage of members that report their measurements to the others. Reports of less than a
-    quorum decide nothing."""
+    """Percentage of members that report their measurements to the others. Reports have no effect
+    unless a quorum sends them."""
     switching: Percent = 100
     """Percentage of members that ask for a switch. With 0, status.lastSwitch shows what would
     happen, without doing it."""
     placing: Percent = 100
-    """Percentage of members that hand over their lead to a member with a much better position in
+    """Percentage of members that transfer leadership to a member with a much better position in
     the network."""
     first_protocol: bool = False
     """Return to the protocol with which the cluster was created, and stay there. A protocol that an

@@ -26,7 +26,7 @@ class Modes(Model):
     """With mode Auto, members measure the network and choose the mode. If false, Auto is the same
     as Internet."""
     pinned: bool = False
-    """Keep the current mode, whatever the network is like."""
+    """Keep the current mode, regardless of network conditions."""
     round_trip_low_ms: Annotated[int, Field(ge=1, le=3_600_000)] = 4
     """Use Datacenter if the round trip to a quorum is shorter than this, in milliseconds."""
     round_trip_high_ms: Annotated[int, Field(ge=1, le=3_600_000)] = 4
@@ -39,7 +39,7 @@ class Modes(Model):
     """How far a value must be beyond a threshold before the mode changes, in percent of the
     threshold."""
     dwell_seconds: Annotated[int, Field(ge=0, le=86_400)] = 20
-    """How long the measurements must ask for another mode before it is used."""
+    """How long the measurements must favor another mode before the cluster switches."""
     cooldown_seconds: Annotated[int, Field(ge=0, le=86_400)] = 30
     """The minimum time between two automatic switches."""
     measure_seconds: Annotated[int, Field(ge=1, le=3600)] = 10
@@ -65,7 +65,7 @@ class Modes(Model):
 
 
 class ModeChangeStatus(Model):
-    """A change of the mode that runs, whatever caused it."""
+    """A change of the active mode, for any reason."""
 
     time: Time
     """When the operator noticed the change."""
@@ -93,7 +93,7 @@ class ModeSwitchStatus(Model):
     jitter_us: int | None = None
     """Jitter of the round trip, in microseconds."""
     loss_ppm: int | None = None
-    """Repeated TCP segments per million."""
+    """Retransmitted TCP segments per million."""
     bandwidth_kbps: int | None = None
     """Bandwidth to a quorum, in kilobits per second."""
 

@@ -37,7 +37,7 @@ class Resources(Model):
 
 
 class Toleration(Model):
-    """A taint of nodes that members put up with, as in a Pod."""
+    """A node taint that members tolerate, as in a Pod."""
 
     key: Annotated[str, Field(max_length=316)] | None = None
     """The taint's key. If absent, with operator Exists: every taint."""
@@ -53,7 +53,7 @@ NodeSelector = dict[str, Annotated[str, Field(max_length=63)]]
 
 
 class Site(Model):
-    """A place of which members are a part: a data centre, a zone, a group of nodes."""
+    """A location where members run, such as a data center, a zone or a group of nodes."""
 
     name: Label
     """The site's name, as shown in the status."""
@@ -71,7 +71,7 @@ class Placement(Model):
     priority_class_name: Annotated[str, Field(min_length=1, max_length=253)] | None = None
     """PriorityClass of the members."""
     sites: Annotated[tuple[Site, ...], Field(strict=False, max_length=SITES_MAX)] = ()
-    """Sites among which members are distributed in turn. A cluster of four on four sites survives
+    """Sites to which members are assigned round-robin. A cluster of four on four sites survives
     the loss of any site. If absent, members are spread over the zones of the nodes."""
 
     @model_validator(mode="after")
@@ -86,7 +86,7 @@ class Placement(Model):
 
 
 class Window(Model):
-    """When members may be restarted for a change; in UTC, since members' clocks are."""
+    """When members may be restarted for a change, in UTC."""
 
     days: Annotated[
         tuple[Literal["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"], ...],
@@ -130,7 +130,7 @@ class Upgrade(Model):
 
 
 class Monitoring(Model):
-    """Objects of the Prometheus operator and of Grafana; made when their API is there."""
+    """Objects for the Prometheus operator and Grafana, created if their API is installed."""
 
     pod_monitor: bool = False
     """Create a PodMonitor, so that the Prometheus operator scrapes the members."""
@@ -168,7 +168,7 @@ def tracing_variables(tracing: Tracing | None, service: str) -> dict[str, str]:
 
 
 class PodTemplate(Model):
-    """What members' Pods are made from: exactly what the user wrote of it."""
+    """The settings of the members' Pods, exactly as the user wrote them."""
 
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members. Absent: the operator's own image."""
