@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import click
+import msgspec
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
+from dwcp.wire.decoders import json_decoder_of
+from dwcp.wire.status import StatusView
 from dwcp_cli.options import data_option
 
 LOOK_S: Final = 1.0
@@ -71,11 +74,11 @@ def ask_speed(status: dict[str, Any]) -> Speed | None:
     url = f"{leader['endpoint']}/dwcp/v1/status"
     try:
         with urllib.request.urlopen(url, timeout=ANSWER_S_MAX, context=context) as answer:  # noqa: S310
-            said = json.load(answer)
-    except (OSError, ValueError):
+            said = json_decoder_of(StatusView)(answer.read())
+    except (OSError, ValueError, msgspec.DecodeError):
         return None
-    commit_ms = (said.get("modes") or {}).get("commitMs")
-    return Speed(time.monotonic(), said["revision"], commit_ms)
+    commit_ms = None if said.modes is None else said.modes.commit_ms
+    return Speed(time.monotonic(), said.revision, commit_ms)
 
 
 class Top(App[None]):
