@@ -34,7 +34,7 @@ from dwcp.wire.envelope import (
     batch_digest,
     envelope_signing_bytes,
 )
-from dwcp.wire.hello import ClientHello, ServerHello, client_hello
+from dwcp.wire.hello import Challenge, ClientHello, Hello, ServerHello, client_hello
 from dwcp.wire.operations import (
     CompactionRequest,
     Compare,
@@ -293,7 +293,7 @@ def greetings() -> list[Target]:
         peer_hello.LocalMember(genesis.hash(), 0, signer, member.certificate)
         for signer, member in zip(MEMBERS.signers, genesis.members, strict=True)
     ]
-    challenge = encode(peer_hello.Challenge(NONCE))
+    challenge = encode(Challenge(NONCE))
     dialed = peer_hello.answer(locals_[2], genesis.members[0].certificate, challenge)
     greeting = ServerHello(NONCE, genesis.members[0].identity)
     answered = encode(client_hello(genesis.hash(), MEMBERS.client, greeting))
@@ -317,7 +317,7 @@ def greetings() -> list[Target]:
         same = client_hello_of(frame) == client_hello_of(answered)
         return "same" if same else reason_of(lambda: connect.check_hello(service, shown, frame))
 
-    hello_of = decoder_of(peer_hello.Hello)
+    hello_of = decoder_of(Hello)
     client_hello_of = decoder_of(ClientHello)
     decode_greeting = decoder_of(ServerHello)
     return [

@@ -1,4 +1,4 @@
-"""How a client proves its key when it connects: the first frame in each direction.
+"""How a client or member proves its key when it connects: the first frame in each direction.
 
 The replica sends a random nonce and its public key. The client signs both. A signature is therefore
 valid only for one connection to one replica.
@@ -11,7 +11,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from dwcp.wire.envelope import envelope_scope
-from dwcp.wire.signing import Hash, PublicKey, Signature, Signer
+from dwcp.wire.signing import Count, Hash, PublicKey, Signature, Signer
 
 NONCE_BYTES: Final = 32
 
@@ -32,6 +32,27 @@ class ClientHello(Struct, frozen=True):
 
     client: PublicKey
     sig: Signature
+
+
+Version = Annotated[int, Meta(ge=1, le=2**16)]
+
+
+class Challenge(Struct, frozen=True, omit_defaults=True):
+    """A replica's first frame to another member: a random nonce and its protocol versions."""
+
+    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+    oldest: Version = 1
+    newest: Version = 1
+
+
+class Hello(Struct, frozen=True, omit_defaults=True):
+    """A member's answer to a Challenge: its key, epoch, signature and protocol versions."""
+
+    identity: PublicKey
+    epoch: Count
+    sig: Signature
+    oldest: Version = 1
+    newest: Version = 1
 
 
 class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):

@@ -13,40 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
-from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.signing import Count, PublicKey, Scope, Signature, Signer, Verifier
+from dwcp.wire.hello import Challenge, Hello
+from dwcp.wire.signing import Scope, Signer, Verifier
 
 PEER_PATH: Final = "/dwcp/v1/peer"
-NONCE_BYTES: Final = 32
 HELLO_BYTES_MAX: Final = 512
 HELLO_TIMEOUT_S: Final = 5.0
-
-
-Version = Annotated[int, Meta(ge=1, le=2**16)]
-
-
-class Challenge(Struct, frozen=True, omit_defaults=True):
-    """The server's first frame: 32 random bytes, new for every connection; versions it speaks."""
-
-    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    oldest: Version = 1
-    newest: Version = 1
-
-
-class Hello(Struct, frozen=True, omit_defaults=True):
-    """The dialer's first frame: its key, the epoch it is in, its signature over the challenge, and
-    the versions of the wire protocol that it speaks."""
-
-    identity: PublicKey
-    epoch: Count
-    sig: Signature
-    oldest: Version = 1
-    newest: Version = 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from aiohttp import WSCloseCode, web
 
 from dwcp.wire.documents import SyncMessage
 from dwcp.wire.gossip import GossipMessage, PeerFrame, decode_frame
+from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.links import LinkMessage
 from dwcp.wire.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
@@ -23,7 +24,6 @@ from dwcp_replica.frames import FrameError, FrameSocket
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import (
     HELLO_TIMEOUT_S,
-    NONCE_BYTES,
     PEER_PATH,
     HelloError,
     check,

@@ -12,14 +12,13 @@ import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents import SyncMessage
+from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.links import Ping
 from dwcp.wire.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
 from dwcp_replica.net.hello import (
     PEER_PATH,
     SPOKEN,
-    Challenge,
-    Hello,
     HelloError,
     LocalMember,
     Versions,
