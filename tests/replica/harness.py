@@ -73,6 +73,7 @@ from dwcp.wire.rekey import NextKey, request_key
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.switch import AdminSwitch
 from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature, NodeConfig
+from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.sim.strategies import strategy_hooks
 from replica.ports import free_port
@@ -554,7 +555,9 @@ class Tasks:
         liars: Mapping[int, str] | None = None,
         log_bytes: int = LOG_BYTES_MIN,
         features: Mapping[int, frozenset[Feature]] | None = None,
+        make_hooks: HookMaker | None = None,
     ) -> None:
+        self._make_hooks = make_hooks
         self._log_bytes = log_bytes
         self._features = features or {}
         self._directory, self._made = directory, count
@@ -583,7 +586,7 @@ class Tasks:
     def start(
         self, place: Place, strategy: str | None = None, *, token: bool = True
     ) -> ReplicaProcess:
-        make_hooks = None if strategy is None else partial(strategy_hooks, strategy)
+        make_hooks = self._make_hooks if strategy is None else partial(strategy_hooks, strategy)
         number = self.places.index(place) if place in self.places else self._made - 1
         features = self._features.get(number, USUAL)
         config = replace(place.config(self._log_bytes), features=features)

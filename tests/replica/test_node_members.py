@@ -13,9 +13,11 @@ import pytest
 from dwcp import Client
 from dwcp.epochs import Invitation, RecordChain, sign_anchor
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.epochs import EpochReady
 from dwcp.wire.records import Member
 from dwcp_cli.admin import follow
-from replica.harness import Http, Place, RawClient, Tasks
+from dwcp_replica.core.effects import Outbound
+from replica.harness import Answer, Http, Place, RawClient, Tasks
 from replica.wait import in_loop, until
 
 
@@ -91,6 +93,30 @@ async def test_a_member_is_replaced_and_the_old_one_says_so(tmp_path: Path) -> N
             "test-3": "member",
             "test-4": "member",
         }
+
+
+@in_loop
+async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
+    """Its old connections stay open until the new members are ready. Fast reads don't ask it."""
+
+    def never_ready(messages: list[Outbound]) -> list[Outbound]:
+        return [out for out in messages if not isinstance(out.message, EpochReady)]
+
+    async with Tasks(tmp_path, make_hooks=lambda *_: (never_ready, lambda r: r)) as cluster:
+        client, removed = await cluster.bootstrap(), cluster.running["test-0"].running
+        assert removed is not None
+        before = client.put(b"before")
+        await cluster.http.post_all(cluster.places, before)
+        _, member = await cluster.invite(client.records)
+        await swap(cluster, client, cluster.places, (member, *client.records.current.members[1:]))
+        after = client.put(b"after")
+        reply = await cluster.http.post(cluster.places[3], after)
+        await until(lambda: removed.store.applied_index >= reply.index, what="the later write")
+        answers: list[Answer] = []
+        for envelope in (after, before):
+            removed.admission.admit(envelope, answers.append)
+        await until(lambda: answers, what="an answer")
+        assert [answer.request for answer in answers] == [before.digest()]
 
 
 @in_loop

@@ -303,12 +303,24 @@ class Admission:
         return msgspec.structs.replace(reply, sig=sig)
 
     def _reply(self, outcome: Outcome) -> Reply | Committed | None:
-        """The answer, with its proof under Crash trust; None while there is no proof."""
+        """The answer, with its proof under Crash trust; None if this replica cannot give one."""
+        if self._was_removed_before(outcome.index):
+            return None
         reply = self._signed_reply(outcome)
         if self.genesis.trust != "Crash":
             return reply
         proof = self._engine.proof_of(outcome.index)
         return None if proof is None else Committed(reply, *proof)
+
+    def _was_removed_before(self, index: int) -> bool:
+        """True if this replica was no longer a member at this entry.
+
+        Fast reads rely on an honest member of the entry's epoch being among those who answered.
+        """
+        engine = self._engine
+        if engine.record.epoch == self._epoch or engine.standing.me is not None:
+            return False
+        return index > engine.certified[self._epoch].record.start_index
 
     def _signed_reply(self, outcome: Outcome) -> Reply:
         reply = Reply(
