@@ -433,8 +433,9 @@ spec:
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
               fastReads:
-                description: Answer linearizable reads without the log, if a quorum of members gives the
-                  same answer. Writes then wait for a quorum of equal answers instead of f+1.
+                description: Let linearizable reads skip the log even if f members are slow or down. Writes
+                  then wait for a quorum of equal answers instead of f+1. By default, all members must
+                  answer such a read.
                 type: boolean
                 default: false
               clients:

@@ -122,8 +122,8 @@ class Calls(ABC):
     ) -> RangeResult:
         """Read the keys in [key, range_end); `prefix_end` makes a prefix's end.
 
-        Reads are linearizable by default. They go through the log unless the cluster has fast
-        reads. With `serializable`, f+1 replicas confirm the result, but it may be stale.
+        Reads are linearizable by default. They skip the log if the members agree on the newest
+        state. With `serializable`, f+1 replicas confirm the result, but it may be stale.
         """
         request = RangeRequest(
             as_bytes(key),

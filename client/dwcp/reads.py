@@ -3,12 +3,19 @@
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──too few can be equal, or too late──> through the log
 
-*A fast read* (`spec.fastReads`) is linearizable. It takes quorum(n) replies with one revision and
-equal results, and in such a cluster everything that goes through the log is answered by quorum(n)
-equal replies too. Two quorums share f+1 members, so an honest one of them had executed whatever
-was answered before the read began, and its revision is the one that all agree on. With f+1
-replies for ordered operations a liar and the replicas that lag could answer with the old value
-(Berger, Reiser and Bessani 2021, "Making Reads in BFT State Machine Replication Fast,
+*A fast read* is linearizable. By default it needs a reply from every member. Those with the highest
+revision must be equal, and there must be f+1 of them. Whatever was answered before the read began
+was signed by f+1 members, so an honest member had executed it. That member is among those who
+reply, so the highest revision includes it. And one of the f+1 is honest, so the result is true, and
+later reads cannot miss it. A slow member or a liar can only send the read through the log. After
+that, the client uses the log for a while without trying.
+
+With `spec.fastReads`, a fast read needs no reply from the slowest f. It takes quorum(n) replies
+with one revision and equal results, and in such a cluster everything that goes through the log is
+answered by quorum(n) equal replies too. Two quorums share f+1 members, so an honest one of them had
+executed whatever was answered before the read began, and its revision is the one that all agree on.
+With f+1 replies for ordered operations a liar and the replicas that lag could answer with the old
+value (Berger, Reiser and Bessani 2021, "Making Reads in BFT State Machine Replication Fast,
 Linearizable, and Live"). Ordered *reads* must wait for quorum(n) as well: one that f+1 have
 answered shows a write which the next fast read's quorum need not have executed.
 
@@ -70,6 +77,11 @@ WIDEN_SHARE: Final = 4
 SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
 """Larger answers are not kept, so late lies about them go unreported."""
+GRACE_MS_MIN: Final = 20
+"""Once a quorum has replied, the others get as much time again, and at least this much."""
+PAUSE_MS_MIN: Final = 20
+PAUSE_MS_MAX: Final = 10_000
+"""How long reads use the log after asking all members has failed. Each failure doubles the time."""
 
 Content = tuple[int, bytes]
 """What must match: revision and results."""
@@ -87,7 +99,7 @@ class _Asked(Struct):
     """A query in flight.
 
     `others` are members that can still be asked, from `widen_ms` on. `waits_for` are those that
-    have not answered yet. `gone` are withdrawn tickets. With `fast`, it needs a quorum.
+    have not answered yet. `gone` are withdrawn tickets. With `fast`, it is linearizable.
     """
 
     query: Query
@@ -114,6 +126,14 @@ class _Asked(Struct):
             best = replies if len(replies) > len(best) else best
         return tuple(best)
 
+    def newest(self) -> tuple[QueryReply, ...]:
+        """The replies with the highest revision. Empty if they differ, or if epochs are mixed."""
+        replies = [own[0] for own in self.votes.values()]
+        revision = max((reply.revision for reply in replies), default=0)
+        newest = tuple(reply for reply in replies if reply.revision == revision)
+        agree = len({reply.epoch for reply in replies}) == len(set(map(_content, newest))) == 1
+        return newest if agree else ()
+
 
 class Reads:
     """The reads of one client. `seed` is 16 random bytes that no other client has."""
@@ -131,7 +151,8 @@ class Reads:
         """How reads ended: "fast", "serializable", or the reason why they went through the log."""
         self._genesis_hash = genesis.hash()
         self._trusting = genesis.trust == "Crash"
-        self._fast = genesis.parameters.fast_reads or self._trusting
+        self._needs_all = not (genesis.parameters.fast_reads or self._trusting)
+        self._pause_ms = self._resume_ms = self._now_ms = 0
         self._signer = signer
         self._checker = checker
         self._limits = limits
@@ -155,10 +176,11 @@ class Reads:
         return not self._asked and not any(self._waiting.values())
 
     def is_fast(self, operations: Sequence[Operation]) -> bool | None:
-        """True if these need a quorum, False if f+1, None if they must go through the log."""
+        """True for a fast read, False for a serializable one, None if they go through the log."""
         if may_be_old(operations):
             return False
-        if self._fast and all(isinstance(one, RangeRequest) for one in operations):
+        is_paused = self._now_ms < self._resume_ms
+        if not is_paused and all(isinstance(one, RangeRequest) for one in operations):
             return True
         return None
 
@@ -210,6 +232,7 @@ class Reads:
 
     def tick(self, now_ms: int) -> None:
         """Send slow queries to more members, and give up those that have timed out."""
+        self._now_ms = now_ms
         for asked in list(self._asked.values()):
             if asked.others and now_ms >= asked.widen_ms:
                 self._widen(asked)
@@ -244,7 +267,9 @@ class Reads:
 
     def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput:
         """Batch waiting reads into queries if there is room, and return all output."""
-        members = sorted(connected)
+        members, self._now_ms = sorted(connected), now_ms
+        if self._needs_all:
+            self._limit_grace(now_ms)
         for asked in self._answered:
             self._pacers[asked.fast].answered(
                 len(asked.groups), len(self._waiting[asked.fast]), now_ms - asked.began_ms, now_ms
@@ -277,14 +302,23 @@ class Reads:
         return self._pacers[fast].due_ms(len(self._waiting[fast]), out)
 
     def _enough(self, *, fast: bool, epoch: int | None = None) -> int:
-        """How many equal replies answer a query, all made in this epoch (default: the newest).
+        """How many replies a query needs, all made in this epoch (default: the newest).
 
         The members may change while a query is in flight. The epoch of the replies decides.
         """
         epoch = self._checker.epoch if epoch is None else epoch
+        if fast and self._needs_all:
+            return self._checker.members_in(epoch)
         if fast and not self._trusting:
             return self._checker.quorum_in(epoch)
         return self._checker.liars_in(epoch) + 1
+
+    def _limit_grace(self, now_ms: int) -> None:
+        """Don't let the slowest f members delay a read for long."""
+        for asked in self._asked.values():
+            if asked.fast and len(asked.votes) >= self._checker.quorum:
+                grace_ms = max(GRACE_MS_MIN, now_ms - asked.began_ms)
+                asked.deadline_ms = min(asked.deadline_ms, now_ms + grace_ms)
 
     def _ask(
         self, groups: Sequence[Group], members: Sequence[int], now_ms: int, *, fast: bool
@@ -343,6 +377,8 @@ class Reads:
 
     def _judge(self, asked: _Asked) -> tuple[Lie, ...]:
         """Answer when enough members agree, give up when they no longer can."""
+        if asked.fast and self._needs_all:
+            return self._judge_all(asked)
         best = asked.best()
         if best and len(best) >= self._enough(fast=asked.fast, epoch=best[0].epoch):
             return self._settle(asked, best)
@@ -351,6 +387,19 @@ class Reads:
                 self._widen(asked)
             else:
                 self._fall_back(asked, "different")
+        return ()
+
+    def _judge_all(self, asked: _Asked) -> tuple[Lie, ...]:
+        """Answer when every member has replied and f+1 agree on the newest state."""
+        if asked.waits_for and len(asked.votes) + len(asked.waits_for) >= self._enough(fast=True):
+            return ()
+        if newest := asked.newest():
+            epoch = newest[0].epoch
+            is_complete = len(asked.votes) >= self._enough(fast=True, epoch=epoch)
+            if is_complete and len(newest) >= self._enough(fast=False, epoch=epoch):
+                self._pause_ms //= 2
+                return self._settle(asked, newest)
+        self._fall_back(asked, "different")
         return ()
 
     def _settle(self, asked: _Asked, best: tuple[QueryReply, ...]) -> tuple[Lie, ...]:
@@ -394,6 +443,9 @@ class Reads:
 
     def _fall_back(self, asked: _Asked, why: str) -> None:
         del self._asked[asked.query.digest()]
+        if asked.fast and self._needs_all:
+            self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
+            self._resume_ms = self._now_ms + self._pause_ms
         self._order((group for group in asked.groups if group.ticket not in asked.gone), why)
 
     def _order(self, groups: Iterable[Group], why: str) -> None:

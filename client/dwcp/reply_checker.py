@@ -194,6 +194,10 @@ class ReplyChecker:
             return self.needed
         return self.quorum_in(epoch) if record.parameters.fast_reads else self.liars_in(epoch) + 1
 
+    def members_in(self, epoch: int) -> int:
+        """The number of members of an epoch whose record was verified."""
+        return len(self._record(epoch).members)
+
     def quorum_in(self, epoch: int) -> int:
         """quorum(n) of an epoch whose record was verified."""
         record = self._record(epoch)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from client.members import Members, results
 from dwcp.operation_queue import Limits
 from dwcp.outcomes import Answered, Declined, TicketOutcome
-from dwcp.reads import SEED_BYTES
+from dwcp.reads import GRACE_MS_MIN, SEED_BYTES
 from dwcp.session import SessionCore
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.epochs import CertifiedRecord
@@ -147,8 +147,54 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
         assert not outcome.ordered
 
 
-def test_without_fast_reads_a_linearizable_read_goes_through_the_log() -> None:
+@pytest.mark.parametrize("n", [4, 7])
+def test_without_fast_reads_all_members_must_reply_and_the_newest_state_wins(n: int) -> None:
+    asking = Asking(n, fast=False)
+    ticket, query = asking.ask(READ)
+    for member in range(n):
+        asking.poll()
+        assert ticket not in asking.outcomes
+        has_executed = member >= n - asking.members.f - 1
+        asking.say(member, query, NEW if has_executed else OLD, revision=2 + has_executed)
+    assert asking.poll() == []
+    outcome = asking.outcomes[ticket]
+    assert isinstance(outcome, Answered)
+    assert (outcome.revision, outcome.ordered) == (3, False)
+
+
+@pytest.mark.parametrize("last", [(NEW, 4), (OLD, 3)], ids=["alone ahead", "another result"])
+def test_without_fast_reads_one_member_can_only_force_the_log(last: tuple[bytes, int]) -> None:
     asking = Asking(fast=False)
+    ticket, query = asking.ask(READ)
+    for member, (content, revision) in enumerate([(NEW, 3), (NEW, 3), (NEW, 3), last]):
+        asking.say(member, query, content, revision=revision)
+    assert asking.is_ordered(ticket)
+
+
+def test_a_hung_member_delays_few_reads_and_only_briefly() -> None:
+    """Counted: the reads that ask all members, of one read every 10 ms for a minute."""
+    asking = Asking(fast=False)
+    reads, tried = asking.core.reads, 0
+    assert reads is not None
+    while asking.now_ms < 60_000:
+        asking.now_ms += 10
+        asking.poll()
+        if reads.is_fast([READ]):
+            tried += 1
+            asking.core.submit([READ])
+            query = next(sent for _, sent in asking.poll() if isinstance(sent, Query))
+            for member in range(3):
+                asking.say(member, query, NEW)
+            asking.poll()
+            asking.now_ms += GRACE_MS_MIN
+            asking.poll()
+            assert reads.counts == {"late": tried}
+    assert 10 < tried < 20, "in the end one in ten seconds, so that a recovery is noticed"
+
+
+def test_without_fast_reads_a_read_uses_the_log_while_a_member_is_away() -> None:
+    asking = Asking(fast=False)
+    asking.core.disconnected(3, asking.now_ms)
     assert asking.is_ordered(asking.core.submit([READ]))
 
 
@@ -327,13 +373,15 @@ CONTENTS = [(OLD, 2), (OLD, 3), (NEW, 3), (NEW, 4), (NOTHING, 1), (b"", 9)]
 
 
 @settings(max_examples=200)
-@given(data=st.data(), n=st.sampled_from([4, 7]))
-def test_f_liars_never_hide_a_write_that_a_quorum_confirmed(data: st.DataObject, n: int) -> None:
-    """A write stands at revision 3 on n-f-f honest members; the others may lag, the liars lie."""
-    asking = Asking(n)
+@given(data=st.data(), n=st.sampled_from([4, 7]), fast=st.booleans())
+def test_f_liars_never_hide_a_write_that_a_quorum_confirmed(
+    data: st.DataObject, n: int, fast: bool
+) -> None:
+    """As few honest members as possible have executed the confirmed write of revision 3."""
+    asking = Asking(n, fast=fast)
     f = asking.members.f
     liars = set(range(f))
-    lagging = set(range(f, 2 * f))
+    lagging = set(range(f, 2 * f if fast else n - 1))
     ticket, query = asking.ask(READ)
     messages = []
     for member in range(f, n):

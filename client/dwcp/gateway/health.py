@@ -24,14 +24,18 @@ HEALTH_TIMEOUT_MS: Final = 3000
 
 
 async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
-    """Try a read. Returns why it failed, or None. A serializable read skips the log.
+    """Try a request through the log, or a serializable read. Returns why it failed, or None.
 
-    A refusal counts as success: the gateway's client may lack permission for that key.
+    A linearizable read would not do: members that cannot write may still answer it. A refusal
+    counts as success, because the gateway's client may lack the permission.
     """
     try:
-        await backend.client.range(
-            b"health", count_only=True, serializable=serializable, timeout_ms=HEALTH_TIMEOUT_MS
-        )
+        if serializable:
+            await backend.client.range(
+                b"health", count_only=True, serializable=True, timeout_ms=HEALTH_TIMEOUT_MS
+            )
+        else:
+            await backend.client.store_status(timeout_ms=HEALTH_TIMEOUT_MS)
     except errors.Refused:
         return None
     except errors.DWCPError as error:

@@ -84,8 +84,8 @@ class Parameters(Struct, frozen=True, array_like=True):
     """Settings that all members and clients must share.
 
     - `checkpoint_interval` is a number of log entries.
-    - `fast_reads` allows reads that skip the log. Clients then wait for a quorum of equal replies
-      to every other request.
+    - `fast_reads` lets a quorum answer reads that skip the log; otherwise all members must. Clients
+      then wait for a quorum of equal replies to every other request.
     - `modes` says how links are measured and how the mode is chosen.
     """
 

@@ -214,8 +214,8 @@ class ClusterSpec(Model):
     """How long a request may take before members replace the primary: 100ms to 60s. It must be
     longer than a request takes on your network."""
     fast_reads: bool = False
-    """Answer linearizable reads without the log, if a quorum of members gives the same answer.
-    Writes then wait for a quorum of equal answers instead of f+1."""
+    """Let linearizable reads skip the log even if f members are slow or down. Writes then wait for
+    a quorum of equal answers instead of f+1. By default, all members must answer such a read."""
     clients: Annotated[
         tuple[Label, ...],
         Field(strict=False, min_length=1, max_length=16),

@@ -62,6 +62,7 @@ class Setting:
     faults: tuple[Fault, ...] | None = None
     weather: Link | None = None
     fast_reads: bool | None = None
+    reads_ask_all: bool = False
     protocol: Protocol = "pbft"
     changes_max: int | None = None
     quiet: tuple[int, int] = (0, 0)
@@ -93,6 +94,7 @@ class Setting:
             scenario = replace(scenario, watching=self.watching)
         scenario = replace(
             scenario,
+            reads_ask_all=self.reads_ask_all,
             changes_max=self.changes_max,
             quiet=self.quiet,
             answer_ms_max=self.answer_ms_max,

@@ -336,6 +336,24 @@ def fast_reads_of_f_plus_1(patches: Patches) -> None:
     patches.set(Reads, "is_fast", is_fast)
 
 
+def fast_reads_without_the_slowest(patches: Patches) -> None:
+    """Without `fastReads`, a client accepts a fast read that only a quorum has answered."""
+    proper = Reads._judge_all
+
+    def judge_all(self: Reads, asked: Any) -> Any:
+        if len(asked.votes) >= self._checker.quorum:
+            asked.waits_for.clear()
+        return proper(self, asked)
+
+    patches.set(Reads, "_judge_all", judge_all)
+    patches.set(ReplyChecker, "members_in", ReplyChecker.quorum_in)
+
+
+def fast_reads_of_the_majority(patches: Patches) -> None:
+    """Without `fastReads`, a client takes the most common reply instead of the newest."""
+    patches.set(reads._Asked, "newest", reads._Asked.best)
+
+
 def fast_reads_without_results(patches: Patches) -> None:
     """Replies to a fast read count as equal if they have the same revision, whatever the result."""
     patches.set(reads, "_content", lambda reply: (reply.revision, b""))

@@ -131,4 +131,5 @@ def _scenario(protocol: Protocol, n: int, sync_ms: int, seed: int) -> Scenario:
         clients=1,
         timeout_ms=TIMEOUT_MS,
         fast_reads=False,
+        reads_ask_all=False,
     )

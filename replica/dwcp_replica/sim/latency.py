@@ -119,6 +119,7 @@ def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list
         clients=1,
         timeout_ms=60_000,
         fast_reads=fast_reads,
+        reads_ask_all=False,
     )
     simulation = Simulation(scenario)
     regions = {host.name: region_of(host.me) for host in simulation.hosts} | {"client": client}

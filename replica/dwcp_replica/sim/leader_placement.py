@@ -110,6 +110,7 @@ class Placing(_PlacementSimulation):
             clients=1,
             timeout_ms=2000,
             fast_reads=False,
+            reads_ask_all=False,
         )
         super().__init__(calm, every_ms=1000, wait_ms=wait_ms)
         self.world.steps_max = STEPS_MAX

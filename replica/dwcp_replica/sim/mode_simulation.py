@@ -55,6 +55,7 @@ def scenario(
     """A scenario without other faults, in which the members measure their network."""
     return replace(
         derive(seed, n, operations, "pbft"),
+        reads_ask_all=False,
         interval=100,
         think_ms=think_ms,
         weather=Link(),

@@ -76,6 +76,7 @@ READING: Final = Setting(
     fast_reads=True,
 )
 MIXED_READS: Final = replace(READING, liars={2: "mixed-reads"})
+ASKING_ALL: Final = replace(READING, fast_reads=False, reads_ask_all=True)
 READING_AGAIN: Final = replace(
     READING,
     faults=(*READING_LOSS, *(Crash(0, at, 5) for at in range(150, 2400, 150))),
@@ -277,6 +278,8 @@ _LIST: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
         600,
     ),
     ("fast-reads-of-f+1", bugs.fast_reads_of_f_plus_1, READING, 60),
+    ("fast-reads-without-the-slowest", bugs.fast_reads_without_the_slowest, ASKING_ALL, 60),
+    ("fast-reads-of-the-majority", bugs.fast_reads_of_the_majority, ASKING_ALL, 60),
     ("fast-reads-without-results", bugs.fast_reads_without_results, MIXED_READS, 30),
     ("fast-reads-without-revision", bugs.fast_reads_without_revision, MIXED_READS, 30),
     ("fast-reads-while-replaying", bugs.fast_reads_while_replaying, READING_AGAIN, 200),

@@ -233,6 +233,8 @@ class Scenario:
     clients: int = CLIENTS
     timeout_ms: int = 500
     fast_reads: bool = False
+    reads_ask_all: bool = False
+    """Without `fast_reads`, linearizable reads first ask all members. Else they use the log."""
     protocol: Protocol = "pbft"
     trust: Trust = "Byzantine"
     modes: ModePolicy = NO_DETECTION
@@ -293,6 +295,7 @@ def derive(
     series = _series(Random(f"{seed}/series"), n)
     if protocol == "raft" and not series:
         series = _interrupted(Random(f"{seed}/interrupted"), n)
+    reads = Random(f"{seed}/reads").random()
     return Scenario(
         seed=seed,
         n=n,
@@ -311,7 +314,8 @@ def derive(
             *series,
         ),
         real=seed % REAL_EVERY == 0,
-        fast_reads=Random(f"{seed}/reads").random() < 0.3 and trust == "Byzantine",
+        fast_reads=reads < 0.3 and trust == "Byzantine",
+        reads_ask_all=reads > 0.7,
         protocol=protocol,
         trust=trust,
         value_bytes_max=Random(f"{seed}/values").choice((0, VALUE_BYTES_MAX, VALUE_BYTES_MAX)),
