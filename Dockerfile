@@ -2,7 +2,7 @@
 # the command line (dwcp). Any base with Python 3.11 or newer and its venv module will do.
 ARG BASE_IMAGE=python:3.13-slim
 
-# Wheels that were downloaded beforehand take this stage's place, for a build without a network:
+# To build without a network, replace this stage with a directory of downloaded wheels:
 #   --build-context wheels=DIRECTORY --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels
 FROM scratch AS wheels
 
@@ -10,7 +10,7 @@ FROM ${BASE_IMAGE} AS build
 ARG PIP_NO_INDEX
 ARG PIP_FIND_LINKS
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
-# pip stays in the environment that builds; the one that is shipped has none.
+# Only the build environment contains pip. The shipped environment does not.
 RUN python3 -m venv /build && python3 -m venv --without-pip /opt/dwcp
 WORKDIR /source
 COPY requirements.txt requirements-build.txt ./

@@ -97,7 +97,7 @@ sim: setup ## run the simulator with new seeds for a minute
 model: ## search the switching protocol for mistakes, about two minutes (docs/design/epochs.md)
 	@$(PYTHON) -m model
 
-bench: setup-dev ## DWCP beside etcd and CometBFT, about 20 minutes; writes docs/reference/performance.md
+bench: setup-dev ## compare DWCP with etcd and CometBFT, about 20 minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write docs/reference
 
 docs: setup-dev ## build the documentation site into build/site

@@ -1,5 +1,5 @@
 # Four members at four sites and a client, for `dwcp predict -f examples/sites.yaml`.
-# The delays are examples: one way, in milliseconds. Replace them by half of what ping shows.
+# The delays are examples: one way, in milliseconds. Replace them with half of your ping times.
 members: [frankfurt, virginia, oregon, singapore]
 client: frankfurt
 trust: Byzantine

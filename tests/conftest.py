@@ -25,7 +25,7 @@ settings.load_profile("dwcp")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="write the traces anew; read the diff")
+    parser.addoption("--rewrite", action="store_true", help="rewrite the expected traces")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -102,7 +102,7 @@ def peer() -> Callable[[str], Path]:
         except SandboxError as error:
             if os.environ.get("CI") == "true":
                 raise
-            return pytest.skip(f"{module} can not be built here: {error}")
+            return pytest.skip(f"{module} cannot be built here: {error}")
 
     return build
 

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dwcp-crds
-description: The custom resource definition of DWCP clusters; installed and upgraded on its own.
+description: The custom resource definitions for DWCP clusters and backups. Install and upgrade this chart first.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

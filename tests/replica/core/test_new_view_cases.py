@@ -114,7 +114,7 @@ def counted_case(case: dict[str, Any]) -> None:
         assert case["expected"] is None, "less than a quorum decides nothing: nor does it here"
         return
     if case["expected"] is None:
-        raise NotAChainError("undecided: claims contradict each other, which certificates can not")
+        raise NotAChainError("undecided: claims contradict each other, which certificates cannot")
     low = case["checkpoint"]["seq"]
     shown = [(latest(c["preprepared"]), latest(c["prepared"])) for c in changes]
     for log, certified in shown:
@@ -155,7 +155,7 @@ def run_all(file: Path, check: Any, at_least: int) -> None:
             raise AssertionError(f"{case['id']}: {error}") from error
         else:
             checked += 1
-    print(f"{file.stem}: {checked} checked, {reasons.total()} can not be told as chains")
+    print(f"{file.stem}: {checked} checked, {reasons.total()} cannot be told as chains")
     for reason, count in sorted(reasons.items()):
         print(f"  {count}: {reason}")
     assert checked >= at_least

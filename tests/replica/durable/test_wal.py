@@ -103,7 +103,7 @@ def test_cut_at_every_byte_of_the_last_record_and_into_the_one_before(
         found, damage = read(copy)
         assert found == items[: 4 - -(-cut // last)]
         if cut % last == 0:
-            assert damage is None, "a cut between records can not be seen"
+            assert damage is None, "a cut between records cannot be seen"
             continue
         assert damage is not None
         assert damage.harmless is not is_rebooted
@@ -275,7 +275,7 @@ def test_a_failed_sync_ends_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.undo()
     inode = segment(tmp_path).stat().st_ino
     assert read(tmp_path) == (records(3), None)
-    assert segment(tmp_path).stat().st_ino != inode, "written anew"
+    assert segment(tmp_path).stat().st_ino != inode, "rewritten"
     assert not (tmp_path / SYNC_FAILED).exists()
 
 

@@ -234,7 +234,7 @@ def test_a_damaged_log_makes_a_replica_mute_until_it_can_not_have_voted(tail: bo
         assert standing.mute is None
         assert standing.epoch > 0
     else:
-        assert standing.mute == "damaged middle", "what it can not write down it must not say"
+        assert standing.mute == "damaged middle", "what it cannot write down it must not say"
     assert standing.applied == life.hosts[0].core.standing().applied > 0
 
 
