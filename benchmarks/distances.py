@@ -90,7 +90,7 @@ def automatic(round_trip_ms: float) -> Protocol:
 
 
 def table(found: Found) -> str:
-    """Both protocols side by side, and what the automatic choice costs beside the better one."""
+    """A table of both protocols, with the extra latency of the automatic choice."""
     head = (
         "| members | round trip | Raft: a write | PBFT: a write | Raft: writes/s | PBFT: writes/s "
         "| `Auto` runs | its latency beside the better one's |"

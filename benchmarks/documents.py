@@ -39,7 +39,7 @@ END = "<!-- benchmark:end -->"
 
 @dataclass(frozen=True)
 class Figures:
-    """Processor seconds, bytes on the wire, resident megabytes that editing and receiving added."""
+    """CPU seconds, bytes on the wire, and added resident megabytes, for editing and receiving."""
 
     trace: str
     engine: str

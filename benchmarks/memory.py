@@ -97,7 +97,7 @@ def sample(processes: Processes, done: int, since_s: float) -> Sample:
 
 
 async def measure(processes: Processes, operations: int, tasks: int) -> list[Sample]:
-    """Samples at even steps of operations, the first after a twentieth of them."""
+    """Take samples at equal intervals of operations, the first after 5% of them."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
         parameters = Parameters(checkpoint_interval=100, request_timeout_ms=10_000)
@@ -123,7 +123,7 @@ def line(one: Sample) -> str:
 
 
 def growth(samples: list[Sample]) -> float:
-    """Largest memory in the last quarter over that in the second, as a ratio."""
+    """The ratio of the peak memory in the last quarter to that in the second quarter."""
     quarter = len(samples) // 4
     early = max(one.anonymous[1] for one in samples[quarter : 2 * quarter])
     return max(one.anonymous[1] for one in samples[-quarter:]) / early

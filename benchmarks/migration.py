@@ -39,7 +39,7 @@ VALUE: Final = "v" * 256
 
 @dataclass(frozen=True)
 class Line:
-    """What happened in one step: the pause is the proxy's, the wait that of the slowest write."""
+    """One step's result: how long the proxy paused, and how long the slowest write waited."""
 
     step: str
     took_ms: float

@@ -46,7 +46,7 @@ def key(number: int) -> bytes:
 
 
 async def put_all(client: Client, numbers: Sequence[int], tasks: int) -> float:
-    """Put these keys; the seconds it took."""
+    """Put these keys, and return the seconds that it took."""
     left = iter([numbers[i : i + TOGETHER] for i in range(0, len(numbers), TOGETHER)])
     dice = random.Random(1)
 
@@ -86,7 +86,7 @@ async def range_all(client: Client) -> tuple[int, float]:
 
 
 def memory(processes: Processes) -> tuple[float, float]:
-    """Anonymous and resident MiB of the replica that takes most."""
+    """Anonymous and resident MiB of the replica that uses the most."""
     anonymous, resident = 0, 0
     for process in processes._running.values():
         status = Path(f"/proc/{process.pid}/status").read_text()
@@ -99,7 +99,7 @@ def memory(processes: Processes) -> tuple[float, float]:
 
 
 async def restart(processes: Processes, place: Place) -> float:
-    """Kill a replica and start it again; the seconds until it says that it is ready."""
+    """Kill and restart a replica. Returns the seconds until it reports that it is ready."""
     processes.kill(place)
     began_s = time.monotonic()
     processes.start(place)

@@ -49,7 +49,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PATIENCE_S = 560.0
 KWOK = "sigs.k8s.io/kwok/cmd/kwok@v0.7.0"
 STATE = Path("/var/lib/dwcp-scale")
-"""The sandbox's own: another one may be up."""
+"""A separate state directory, because another sandbox may be running."""
 
 
 PATHS = {
@@ -63,7 +63,7 @@ PATHS = {
 
 
 class Counted(KubeApi):
-    """Counts what the operator asks of the API server."""
+    """Counts the operator's requests to the API server."""
 
     requests = 0
 
@@ -76,7 +76,7 @@ class Counted(KubeApi):
 
 
 class Signer:
-    """Answers for the Pod whose address is asked; its token is looked up when it is first asked."""
+    """Answers for every Pod, by address. A Pod's token is looked up at its first request."""
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
@@ -84,10 +84,9 @@ class Signer:
         self._pods: dict[str, dict[str, Any]] = {}
 
     async def follow(self) -> None:
-        """Look which Pod has which address, all at once: asked for one by one it would cost more
-        than all that the operator asks."""
+        """Poll all Pods' addresses at once. Single requests would cost more than the operator."""
         while True:
-            with suppress(ApiError):  # a busy machine: the next look will do
+            with suppress(ApiError):  # the machine is busy: retry in the next round
                 found = await self._api._request(
                     "get", "/api/v1/pods", label_selector=CLUSTER_LABEL
                 )
@@ -177,7 +176,7 @@ def objects(clusters: int) -> Iterator[dict[str, Any]]:
 
 
 async def prepare(api: KubeApi, clusters: int) -> None:
-    """Definition, node, volumes, resources."""
+    """Create the CRD, the node, the volumes and the resources."""
     definition = yaml.safe_load((ROOT / "crds" / "dwcpclusters.yaml").read_text())
     for body in (definition, *objects(clusters)):
         path = PATHS[body["kind"]].format(body["metadata"].get("namespace"))
@@ -245,7 +244,7 @@ async def observe(
             assert time.monotonic() - began < PATIENCE_S, f"{there} of {clusters} are available"
             await asyncio.sleep(2)
         made_s = time.monotonic() - began
-        await asyncio.sleep(15)  # until the first rounds' haste is over
+        await asyncio.sleep(15)  # wait until the initial burst of rounds is over
         metrics.rounds.clear()
         me = psutil.Process()
         before, cpu_s = api.requests, sum(me.cpu_times()[:2])
@@ -268,7 +267,7 @@ async def observe(
 
 
 def kwok(sandbox: Sandbox) -> Path:
-    """The program, built if it is not there."""
+    """The path of kwok, which is built if it is missing."""
     directory = sandbox.cache / f"kwok-{KWOK.rpartition('@')[2]}"
     if not (directory / "kwok").exists():
         go = binaries.find_go(sandbox.cache)
@@ -279,7 +278,7 @@ def kwok(sandbox: Sandbox) -> Path:
 
 
 def in_sandbox(words: list[str]) -> int:
-    """Run this program again beside an API server of its own; its exit code."""
+    """Run this program again with a temporary API server, and return its exit code."""
     packages.require_root()
     sandbox = Sandbox(STATE)
     program = kwok(sandbox)

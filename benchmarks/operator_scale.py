@@ -158,7 +158,7 @@ class World:
                 o for s in self._servers.values() for k, o in s.objects.items() if k[0] == parts[-1]
             ]
             return web.json_response({"kind": "List", "items": found})
-        # a stand-in for each namespace: its lists take as long as it has objects
+        # one fake API server per namespace, because listing scans all objects
         where = parts[parts.index("namespaces") + 1]
         server = self._servers.setdefault(where, ApiServer())
         answer = await server.handle(request)
@@ -255,7 +255,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
             while await available(api) < clusters:
                 await asyncio.sleep(1)
             made_s = time.monotonic() - began
-            await asyncio.sleep(15)  # until the first rounds' haste is over
+            await asyncio.sleep(15)  # wait until the initial burst of rounds is over
             found = await steady(http, metrics, clusters, seconds)
             for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()

@@ -1,4 +1,4 @@
-"""How long a cluster under load does not answer: forced switches, and a leader that is killed.
+"""Measures the pauses of a cluster under load, after forced switches and killed leaders.
 
 python benchmarks/protocol_switches.py --seconds 60 --kills 20 --write docs/reference/switching.md
 
@@ -76,7 +76,7 @@ def dwcp(data: Path, command: str, *arguments: str) -> str:
 
 
 async def force(data: Path, client: Client, mode: str) -> int:
-    """Force a mode; the epoch that began."""
+    """Force a mode, and return the new epoch."""
     signer = Ed25519Signer.load(data / "admin.key")
 
     def change(order: AdminSwitch) -> AdminSwitch:
@@ -146,7 +146,7 @@ async def leading(data: Path) -> dict[str, Any]:
 
 
 async def answers_again(load: Steady, since_s: float) -> None:
-    """Until there were answers in each of the last five tenths of a second."""
+    """Wait until each of the last five 100 ms intervals had an answer."""
     while True:
         await asyncio.sleep(0.1)
         now_s = time.monotonic()

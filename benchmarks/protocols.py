@@ -89,7 +89,7 @@ def commits_ms(data: Path) -> dict[str, float]:
 
 
 def line(same: list[Round]) -> str:
-    """The medians of rounds that differ in nothing but when they ran."""
+    """The medians of repeated rounds with the same settings."""
     first, figures = same[0], [one.figure for one in same]
     rate = statistics.median(figure.ops_per_second for figure in figures)
     p50_ms = statistics.median(figure.p50_ms or 0.0 for figure in figures)
@@ -115,7 +115,7 @@ def table(found: list[Round]) -> str:
 
 
 def predictions(found: list[Round]) -> str:
-    """How far predictions from the other protocol were off."""
+    """The errors of predictions that were made from the other protocol."""
     lines = ["| members | clients | protocol | commit ms, predicted | measured | off by |"]
     lines.append("|" + "---|" * 6)
     for members, clients in sorted({(one.members, one.figure.clients) for one in found}):

@@ -40,7 +40,7 @@ from sandbox.cluster import Sandbox
 
 PAUSE_MS_MAX: Final = 1000
 REST_S: Final = 0.05
-"""Between two writes of a client. Without it, the writes take the time that the updates need."""
+"""The pause between a client's writes. Without it, the writes would starve the updates of CPU."""
 MODES: Final = ("Datacenter", "Internet")
 COMMAND: Final = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 RESTART_S_MAX: Final = 300

@@ -25,7 +25,7 @@ LIMITS = KeyLimits(quota_bytes=64 * 1024**3)
 
 
 def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.Random) -> float:
-    """Put these keys; the processor seconds it took."""
+    """Put these keys, and return the CPU seconds that it took."""
     began_s = time.process_time()
     starts = range(0, len(numbers), ENTRY_PUTS)
     for entries, start in enumerate(starts, start=1):

@@ -52,7 +52,7 @@ class Target:
 
 @dataclass(frozen=True)
 class Site:
-    """Where the members of a mode stand; the round trip between any two, None for loopback."""
+    """The locations of a mode's members, and the round trip between any two (None: loopback)."""
 
     mode: str
     name: str
@@ -90,7 +90,7 @@ class Row:
 
     @property
     def met(self) -> bool:
-        """True when the many get through in time, and as often as asked for."""
+        """True if the run with many clients meets the targets for latency and throughput."""
         target = self.site.target
         fast = self.many["ops_per_second"] >= target.least_per_s
         return bool(fast and self.many["p99_ms"] <= target.most_ms and not self.many["errors"])

@@ -48,7 +48,7 @@ def terms(entries: Log) -> set[str]:
 
 
 def convicts(log: Log, other: Log) -> bool:
-    """Whether two signed logs prove that a leader lied ("Proof of lying").
+    """Whether two signed logs prove that a leader lied ("Equivocation proof").
 
     They do if both contain entries of one term after the point where they diverge.
     """

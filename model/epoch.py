@@ -3,7 +3,7 @@
 A state holds what the honest members know and have signed, and who leads each term. Messages are
 not modelled separately: anything that was signed can arrive at any later time, or never. A member
 that crashes is one that takes no further step, and so is a member that has sealed the epoch: its
-SEAL shows what it holds then. So a state stands for all SEALs that could be sent in it.
+SEAL shows what it holds then. So a state represents all SEALs that could be sent in it.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def choose(start: Log, *, failed: bool, asked: bool, off: Off = frozenset()) -> 
 
 
 def is_valid(value: str, asked: bool, off: Off = frozenset()) -> bool:
-    """Whether honest members ack an entry: SWITCHes need signatures for this very epoch."""
+    """Whether honest members ack an entry: SWITCHes need signatures for this epoch."""
     if value == "R":
         return asked or "switch-needs-requests" in off
     return value != "O" or "admin-signs-for-one-epoch" in off

@@ -1,4 +1,4 @@
-"""DWCP beside etcd and CometBFT on one machine, in interleaved rounds: `python -m compare`.
+"""Compares DWCP with etcd and CometBFT on one machine, in rounds: `python -m compare`.
 
 systems.py   starts each of them, and knows its processes and how many fsyncs it made
 loads.py     loads one of them with N clients for a fixed time

@@ -1,4 +1,4 @@
-"""Rounds: in each, every system is loaded in turn with each number of clients.
+"""Runs the rounds. Each round loads every system in turn, with each number of clients.
 
 PYTHONPATH=tests:benchmarks python -m compare --write docs/reference
 """
@@ -28,13 +28,13 @@ GATEWAY_LOADS = {
     "transactions of one put": (64,),
     "software transactional memory": (64,),
 }
-"""Besides puts: what etcd's benchmark does with etcd and with a DWCP gateway, by clients."""
+"""The other workloads of etcd's benchmark, and their numbers of clients."""
 FOLDED_CLIENTS = 256
 PROCESSES = 64
 
 
 class Comparison:
-    """All systems at once; those that are not loaded idle."""
+    """All systems run at the same time. Only one is under load, and the others are idle."""
 
     def __init__(self, place: Path, seconds: float) -> None:
         self.seconds = seconds
@@ -58,7 +58,7 @@ class Comparison:
     async def load(
         self, name: str, load: str, clients: int, work: Coroutine[Any, Any, Ran]
     ) -> None:
-        """One load; one that fails is said and left out."""
+        """Measure one load. If it fails, print the error and record no result."""
         try:
             figure = await measured(self.systems[name], load, clients, work)
         except (AssertionError, TimeoutError) as error:
@@ -68,7 +68,7 @@ class Comparison:
         print(figure, flush=True)
 
     async def puts(self, name: str, clients: int) -> None:
-        """The load that the marks are about."""
+        """Measure puts, the load that most targets refer to."""
         run: dict[str, Callable[[], Coroutine[Any, Any, Ran]]] = {
             "DWCP Datacenter": lambda: loads.dwcp(self.raft.directory, clients, self.seconds),
             "DWCP Internet": lambda: loads.dwcp(self.pbft.directory, clients, self.seconds),
@@ -79,7 +79,7 @@ class Comparison:
         await self.load(name, "puts", clients, run[name]())
 
     async def _etcd(self, endpoint: str, load: str, clients: int, together: int = 1) -> Ran:
-        """etcd's benchmark runs to a total, so a short run shows first how many there may be."""
+        """Run etcd's benchmark. It needs a total, so a short run first estimates the rate."""
         place = (endpoint, load, clients * together)
         if place not in self._rates:
             ran = await loads.etcd(
@@ -99,7 +99,7 @@ class Comparison:
         return ran
 
     async def round(self, number: int) -> None:
-        """The order is turned round from round to round."""
+        """Run all loads once. The order of the systems is reversed in every other round."""
         names = list(self.systems)
         for clients in CLIENTS:
             for name in names if number % 2 else reversed(names):

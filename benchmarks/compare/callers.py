@@ -1,10 +1,10 @@
-"""Client processes that share nothing; each waits for the answer to its put before the next.
+"""Independent client processes. Each waits for the answer to its put before it sends the next.
 
     python -m compare.callers dwcp DIRECTORY 64 5
     python -m compare.callers etcd HOST:PORT 64 5
 
-A DWCP client verifies each answer. etcd's is grpcio with etcd's own messages: no more than any
-Python client of etcd has to do. All modules are loaded before the processes are forked, and all
+A DWCP client verifies each answer. The etcd client is plain grpcio with etcd's messages, which is
+the minimum for any Python client. All modules are loaded before the processes are forked, and all
 begin at the same time, so that the start of Python isn't measured.
 """
 
@@ -51,7 +51,7 @@ def dwcp(directory: str, start: Barrier, seconds: float) -> tuple[list[float], i
 
 
 def etcd(address: str, start: Barrier, seconds: float) -> tuple[list[float], int]:
-    """The same with etcd."""
+    """Latencies and errors of one etcd client."""
     with grpc.insecure_channel(address) as channel:
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put", pb.PutRequest.SerializeToString, pb.PutResponse.FromString

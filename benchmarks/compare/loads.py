@@ -44,7 +44,7 @@ class Figure:
     folded: float = 1.0
 
     def shown(self) -> dict[str, Any]:
-        """For JSON."""
+        """Convert the result for JSON output."""
         return asdict(self)
 
 
@@ -176,7 +176,7 @@ ETCD: Final = {
 }
 """The workloads of etcd's `benchmark`; all take --total."""
 OPERATIONS_MIN: Final = 100
-"""With fewer there is no 99th percentile."""
+"""The minimum number of operations for a 99th percentile."""
 WATCHERS: Final = 100
 WATCHED_PUTS: Final = 100
 
@@ -190,7 +190,7 @@ async def etcd(
     together: int = 1,
     seconds: float,
 ) -> Ran:
-    """etcd's own `benchmark`, which runs to a total; or transactions of several puts."""
+    """Run etcd's `benchmark` for a total of operations, or transactions of several puts."""
     kind = ETCD[load]
     if together > 1:
         kind = ["txn-put", "--txn-ops", str(together), *SIZES, "--key-space-size", str(KEYS)]
@@ -239,9 +239,9 @@ def _one(pattern: str, text: str) -> str:
 
 
 async def comet(cluster: Comet, clients: int, seconds: float) -> Ran:
-    """Closed loop: a transaction is answered by the block that has it.
+    """Load CometBFT. Each client waits until its transaction appears in a block.
 
-    Sent over one WebSocket to each validator; blocks are heard from the first.
+    Transactions are sent over one WebSocket per validator. Blocks come from the first one.
     """
     load = _CometLoad(seconds)
     async with aiohttp.ClientSession() as http:
@@ -268,7 +268,7 @@ async def comet(cluster: Comet, clients: int, seconds: float) -> Ran:
 
 
 class _CometLoad:
-    """Transactions under way, by their bytes."""
+    """The pending transactions, by their bytes."""
 
     def __init__(self, seconds: float) -> None:
         self.latencies = Latencies()
@@ -301,7 +301,7 @@ class _CometLoad:
                 self._waiting.pop(tx, None)
 
     async def read(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        """Answer those whose transaction stands in a block."""
+        """Complete the transactions that appear in a block."""
         async for message in socket:
             data = json.loads(message.data).get("result", {}).get("data")
             if not data:  # the answer to a transaction that was sent, not a block

@@ -13,7 +13,7 @@ REPLICAS = 4
 
 
 def marks(figures: Sequence[Figure], folder: Path) -> list[str]:
-    """A table. `folder` has memory.md, where the cost of a put among many keys is found."""
+    """Build the table. The cost of a put among many keys is read from memory.md in `folder`."""
     lines = ["| what | measured | mark | reached |", "|---|---|---|---|"]
     for words, measured, mark in _rows(figures, folder):
         if measured is not None:
@@ -25,7 +25,7 @@ def marks(figures: Sequence[Figure], folder: Path) -> list[str]:
 
 
 def _rows(figures: Sequence[Figure], folder: Path) -> Iterator[tuple[str, float | None, str]]:
-    """What is compared, the figure, and the mark, which ends with a number."""
+    """Yield the description, the measured value and the target, which ends with a number."""
     gateway, ours, etcd = "DWCP gateway", "DWCP Datacenter", "etcd"
 
     def rate(load: str, clients: int, one: str = gateway, other: str = etcd) -> float | None:
@@ -68,7 +68,7 @@ def ratio(
     theirs: tuple[str, str, int],
     field: str = "ops_per_second",
 ) -> float | None:
-    """The median over the rounds of one figure by another; each is a system, load and clients."""
+    """The median ratio of two results over all rounds. Each is a (system, load, clients)."""
     pairs = zip(_of(figures, ours), _of(figures, theirs), strict=False)
     found = [(getattr(one, field), getattr(other, field)) for one, other in pairs]
     return median(one / other for one, other in found if other) if found else None

@@ -290,11 +290,11 @@ class Comet(Cluster):
 
 
 def _configure(path: Path, peers: str) -> None:
-    """No pause after a commit, a large pool, peers on one host.
+    """Configure CometBFT: no pause after a commit, a large pool, and all peers on one host.
 
-    Empty blocks would come one after the other without a pause, and take the processor from
-    whichever system is loaded. As shipped it holds each message back for 100 ms to send it with
-    others, and looks every 100 ms what a peer lacks: a block took 0.8 s on one host.
+    Empty blocks are disabled, because they would use the processor while another system is
+    measured. By default, CometBFT delays each message by 100 ms to batch it, and checks every 100
+    ms what a peer lacks. With these defaults, a block took 0.8 s on one host.
     """
     text = path.read_text()
     for name, value in {

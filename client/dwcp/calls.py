@@ -120,7 +120,7 @@ class Calls(ABC):
         serializable: bool = False,
         timeout_ms: int | None = None,
     ) -> RangeResult:
-        """Read the keys in [key, range_end); `prefix_end` makes a prefix's end.
+        """Read the keys in [key, range_end). To read a prefix, use `prefix_end(prefix)` as the end.
 
         Reads are linearizable by default. They skip the log if the members agree on the newest
         state. With `serializable`, f+1 replicas confirm the result, but it may be stale.
@@ -158,7 +158,7 @@ class Calls(ABC):
     async def execute(
         self, *operations: Operation | bytes, timeout_ms: int | None = None
     ) -> ExecuteResult:
-        """Send operations together: executed in this order, each by itself, not as a transaction.
+        """Send operations together. They are executed in order, but not as a transaction.
 
         Bytes are a command of the embedded state machine. A refused operation is a Failure among
         the results; the others are still executed.
@@ -175,7 +175,7 @@ class Calls(ABC):
         *,
         timeout_ms: int | None = None,
     ) -> TxnResult:
-        """Execute `success` if every comparison holds, else `failure`: all of it, or nothing."""
+        """Atomically execute `success` if every comparison holds, and otherwise `failure`."""
         request = TxnRequest(tuple(compare), tuple(success), tuple(failure))
         header, result = await self.ask(request, TxnResponse, timeout_ms)
         return TxnResult(header, result.succeeded, result.responses)

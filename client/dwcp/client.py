@@ -4,9 +4,9 @@
         await client.put("colour", "blue")
         print(await client.get("colour"))
 
-`Client` joins three things: `SessionCore` (what to send, what is true), one `Connection` per
-replica, and the event loop's clock. It belongs to one event loop; any number of tasks
-there may share it. `dwcp.sync.SyncClient` is the same for programs without a loop.
+`Client` combines three things: `SessionCore` (what to send, and which answers to accept), one
+`Connection` per replica, and the event loop's clock. It belongs to one event loop; any number of
+tasks there may share it. `dwcp.sync.SyncClient` is the same for programs without a loop.
 """
 
 from __future__ import annotations
@@ -297,7 +297,7 @@ class Client(Calls):
             progress=progress,
         )
 
-    # --- standing --------------------------------------------------------------------------
+    # --- status ----------------------------------------------------------------------------
 
     @property
     def liars(self) -> Mapping[str, str]:
@@ -309,26 +309,26 @@ class Client(Calls):
 
     @property
     def genesis(self) -> EpochRecord:
-        """The record that names the members."""
+        """The genesis record, which names the first members."""
         return self._genesis
 
     @property
     def public_key(self) -> bytes:
-        """The key under which the cluster knows this client."""
+        """This client's public key."""
         return self._key.public_key
 
     @property
     def record(self) -> EpochRecord:
-        """The newest record that was verified: it names the present members and clients."""
+        """The newest verified epoch record. It names the current members and clients."""
         return self._core.checker.records.current
 
     @property
     def epochs(self) -> Sequence[EpochRecord]:
-        """Every record that was verified, from genesis on; the position is the epoch."""
+        """All verified epoch records from genesis on, indexed by epoch."""
         return self._core.checker.records.records
 
     def heard_of(self, epoch: int) -> None:
-        """Fetch the records up to an epoch that has begun, as f+1 members say."""
+        """Fetch the records up to an epoch that f+1 members have reported."""
         self._follower.heard_of(epoch)
 
     @property
@@ -338,13 +338,13 @@ class Client(Calls):
 
     @property
     def reads(self) -> Mapping[str, int]:
-        """How reads ended: "fast", "serializable", or why they went through the log after all."""
+        """Read counts by outcome: "fast", "serializable", or why they fell back to the log."""
         assert self._core.reads is not None, "made with a seed"
         return MappingProxyType(dict(sorted(self._core.reads.counts.items())))
 
     @property
     def envelopes(self) -> int:
-        """How many envelopes of operations its session has signed."""
+        """The number of envelopes that this client has signed."""
         return self._core.envelopes
 
     @property
@@ -356,7 +356,7 @@ class Client(Calls):
 
     @property
     def refused(self) -> Mapping[str, int]:
-        """What replicas sent that was dropped, counted by reason."""
+        """The number of dropped messages from replicas, by reason."""
         total = self._core.refused + self._watches.core.refused
         for connection in self._connections:
             total.update(connection.faults)
@@ -393,7 +393,7 @@ class Client(Calls):
         return Header(self._genesis.cluster_id, answered.revision, answered.index)
 
     def _late(self, ticket: int, deadline_ms: int) -> None:
-        """A deadline has passed: say what is missing, and what to check."""
+        """Create the timeout error, which says what is missing and what to check."""
         reaches = [c for c in self._connections if c.member in self._talks]
         what = what_is_missing(
             self._core.checker.peers, self._core.progress(ticket), reaches, deadline_ms
@@ -420,7 +420,7 @@ class Client(Calls):
         self._watches.fail(self._failed())
 
     def _end_all(self, gone: errors.Refused) -> None:
-        """This client was revoked: nothing is answered any more."""
+        """Fail all waiting calls, because this client was revoked."""
         for ticket in list(self._futures):
             sent = not self._core.cancel(ticket)
             self._fail(ticket, errors.Indeterminate(f"{gone}; this was sent") if sent else gone)
@@ -485,7 +485,7 @@ class Client(Calls):
 
     def _on_lie(self, member: int, what: str) -> None:
         name = self._core.checker.peers[member].name
-        if name not in self._named:  # one line a member: a liar must not flood the log
+        if name not in self._named:  # one line per member, so that a liar cannot flood the log
             self._named.add(name)
             _log.warning("replica %s lied: it %s", name, what)
 
@@ -534,7 +534,7 @@ class Client(Calls):
             return await records_of(http, member, epoch, self._trust(member))
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
-        """Take records that verify; connect to the members that they name."""
+        """Add the valid records, and connect to the members that they name."""
         before = self._core.checker.epoch
         fault = self._core.learn(records, _now_ms())
         if fault is not None:

@@ -2,8 +2,8 @@
 
 The replica speaks first (a nonce); the client signs the nonce and the replica's public key with
 its own. After that, envelopes go out and replies come in, as binary MessagePack frames.
-What a replica sends is never trusted here: it is decoded and handed on, or the connection
-is closed and the reason counted.
+This module only decodes frames and passes them on. After an invalid frame, it closes the connection
+and counts the reason.
 """
 
 from __future__ import annotations
@@ -48,11 +48,13 @@ class AnotherMember(ProtocolFault):
 
 
 class Connection(Generic[Said]):
-    """Keeps one replica reachable while `run` runs; `problem` says why it is not.
+    """Keeps a connection to one replica open. While it is down, `problem` says why.
 
-    `on_refusal`: it does not know this client's key, or shows another one than its record says.
-    Either side may know a later epoch. Over https the replica must show a certificate that
-    `authority` vouches for, or else the one with the SHA-256 `certificate`.
+    `on_refusal` is called if the replica does not know this client's key, or if its own key differs
+    from its record. Either side may then know a later epoch.
+
+    Over HTTPS, the replica's certificate must be signed by `authority`, or else have the SHA-256
+    `certificate`.
     """
 
     def __init__(
@@ -86,12 +88,12 @@ class Connection(Generic[Said]):
         self._socket: WebSocket | None = None
 
     def send(self, frame: bytes) -> None:
-        """Send a frame, if connected. One that is dropped is counted: the session repeats it."""
+        """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
         if self._socket is not None and not self._socket.send(frame):
             self.faults["queue-full"] += 1
 
     async def run(self) -> None:
-        """Connect, talk, and connect again, until cancelled."""
+        """Connect, exchange frames, and reconnect after failures, until cancelled."""
         wait_ms = RECONNECT_MS_MIN
         while True:
             try:
@@ -118,7 +120,7 @@ class Connection(Generic[Said]):
             await asyncio.sleep(wait_ms * _draw.uniform(0.5, 1.0) / 1000)
 
     def gone(self) -> None:
-        """The replica is no longer a member: nobody runs this connection."""
+        """Mark the connection as unused, because the replica is no longer a member."""
         self.problem = "no longer a member"
         if self.up:
             self._change(up=False)

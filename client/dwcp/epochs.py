@@ -1,10 +1,11 @@
-"""The chain of epoch records: who the members are now, proven without trust in any replica.
+"""The chain of epoch records, which proves who the members are without trusting any replica.
 
-Each record is decided by a quorum of the members of the one before, so anyone who trusts one record
-can check all that follow (epochs.md, Changing members). Old keys are the danger: a removed member's
-key, stolen later, can sign a different successor of its old epoch. A client that was offline
-therefore starts from a fresh anchor, the hash of the current record, signed by the admin key; from
-genesis alone the chain proves only that no quorum of old keys was stolen.
+A quorum of each epoch's members certifies the next record. Anyone who trusts one record can
+therefore verify all later ones (epochs.md, Changing members).
+
+Stolen keys of removed members could sign a different successor of their old epoch. A client that
+was offline therefore starts from a fresh anchor: the hash of the current record, signed with the
+admin key. Without an anchor, the chain can be trusted only if no quorum of old keys was stolen.
 
 Pure: no clock, no randomness, no I/O.
 """

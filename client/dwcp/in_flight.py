@@ -80,7 +80,7 @@ def declined(rejection: Rejection) -> Declined:
 def share_out(
     groups: Sequence[Group], answer: Answer, results: tuple[Result, ...]
 ) -> list[tuple[int, TicketOutcome]]:
-    """Give every group its results, and the revision after its own last operation."""
+    """Give each group its results, and the revision after its last operation."""
     revision, end = answer.revision, len(results)
     outcomes: list[tuple[int, TicketOutcome]] = []
     for group in reversed(groups):

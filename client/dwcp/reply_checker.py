@@ -1,9 +1,9 @@
 """Checks replies, and accepts an answer once f+1 replicas have signed the same one.
 
 At most f of the n = 3f+1 replicas lie, so among f+1 that agree at least one is honest, and an
-honest replica answers only what was executed at `final`. Nothing less counts: not the primary's
-word, not a majority of those heard so far, not a reply whose signature fails. In a cluster with
-fast reads (reads.py) quorum(n) replies are needed.
+honest replica answers only what was executed at `final`. A reply from the primary alone is not
+enough, and neither is a majority of the replies so far. Replies with invalid signatures are
+ignored. In a cluster with fast reads (reads.py) quorum(n) replies are needed.
 
     reply   signed; one vote per member for (index, revision, results). `epoch` and `view`
             take no part in matching; the epoch is checked, the view is a hint.
@@ -11,7 +11,7 @@ fast reads (reads.py) quorum(n) replies are needed.
             another signed reply of the same member. See `contradict`.
     busy    signed; says nothing about the request's outcome.
     rejected
-            signed, one replica's word. The request is given up when f+1 give the same
+            signed; one is not enough. The request is given up when f+1 give the same
             reason, so that an honest one is among them, or when n-f reject for any reasons.
             Without signatures, an attacker between client and replicas could end requests.
 
@@ -93,7 +93,7 @@ class Rejection(Struct, frozen=True):
 
 
 class Lie(Struct, frozen=True):
-    """Proof against `member`: what it signed, and the f+1 replies that say otherwise.
+    """Proof against `member`: its signed reply, and the f+1 replies that contradict it.
 
     `accepted` is empty when the member contradicts itself (`said` then holds two replies).
     """

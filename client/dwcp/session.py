@@ -1,4 +1,4 @@
-"""A client session: operations in, signed envelopes out; replies in, true answers out.
+"""A client session: operations in, signed envelopes out; replies in, verified answers out.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──f+1 rejected, never executed──> Declined
@@ -6,9 +6,9 @@
                   └──cancel──> gone, never sent
 
 An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
-until its fate is known, so that replicas execute it at most once. What was sent is never put into
-another envelope, except reads whose answer was lost and that no replica keeps any more. `acked` is
-the highest sequence number below which every fate is known.
+until its outcome is known, so that replicas execute it at most once. What was sent is never put
+into another envelope, except reads whose answer was lost and that no replica keeps any more.
+`acked` is the highest sequence number below which every outcome is known.
 
 An operation leaves at once when no envelope is out. While one is, operations gather and share the
 next envelope and its signature (request_pacer.py); at most `in_flight_max` are out. Envelopes of
@@ -26,7 +26,8 @@ opens at most one session.
 Sans-IO: time, clock and randomness come in as arguments, so that a simulator may drive it.
 After any input the shell calls `open` if `wants_session` says so, and then `poll`.
 
-Reads may skip the log: `Reads` (reads.py) has them then, and gives back what must be ordered.
+Reads may skip the log: `Reads` (reads.py) handles them, and returns those that need the log after
+all.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ from dwcp.wire.signing import Signer, Verifier
 
 OPEN_ATTEMPTS_MAX: Final = 3
 BUSY_PATIENCE: Final = 3
-"""How often a lone busy primary is asked again before the envelope goes to all."""
+"""How often a busy primary is retried before the envelope goes to all members."""
 BUSY_MS_MIN: Final = 20
 BUSY_MS_MAX: Final = 2000
 
@@ -86,7 +87,7 @@ _Operations = tuple[Operation, ...] | tuple[msgspec.Raw, ...]
 
 
 class SessionCore:
-    """The state of one client; one session at a time, opened again as often as it takes.
+    """The state of one client. It has one session at a time, and opens a new one when needed.
 
     `seed` is 16 random bytes, for reads beside the log; without it all reads go through the log.
     """
@@ -150,7 +151,7 @@ class SessionCore:
 
     @property
     def needed(self) -> int:
-        """How many equal replies are an answer to what goes through the log."""
+        """The number of equal replies needed for a request that goes through the log."""
         return self.checker.needed
 
     @property
@@ -301,7 +302,7 @@ class SessionCore:
             self._judge(item, now_ms)
 
     def poll(self, now_ms: int) -> Output:
-        """Fold what waits into envelopes where there is room, and hand over all output."""
+        """Batch waiting operations into envelopes if there is room, and return all output."""
         self._poll_reads(now_ms)
         self._pacer.look(len(self._waiting), now_ms)
         due_ms = self._pacer.due_ms(len(self._waiting), len(self._in_flight))
@@ -420,7 +421,7 @@ class SessionCore:
                 self._rejected(item, rejection, now_ms)
 
     def _settle(self, item: InFlight, now_ms: int) -> None:
-        """The fate is known: free its place, acknowledge, and keep its collector for a while."""
+        """Complete a request: free its place, acknowledge it, and keep its collector."""
         del self._in_flight[item.collector.request]
         self._last_used_ms = now_ms
         if item.session:
@@ -446,7 +447,7 @@ class SessionCore:
                 self._fail_waiting(Broken(f"opening a session was answered by {results!r:.200}"))
 
     def _open_failed(self, outcome: Declined, now_ms: int) -> None:
-        """Try again a few times: a request that was long under way carries an old time."""
+        """Retry a few times, because a delayed request may have had an outdated timestamp."""
         self._open_attempts += 1
         if self._open_attempts < OPEN_ATTEMPTS_MAX:
             self._reopen_at_ms = now_ms + self.limits.retry_ms // 5 * 2**self._open_attempts
@@ -470,7 +471,7 @@ class SessionCore:
                 self._finish(item, Broken(f"{count} operations were answered by {got}"))
 
     def _refused_whole(self, item: InFlight, code: int, message: str, now_ms: int) -> None:
-        """The state machine did not execute the envelope at this index: perhaps at another."""
+        """The envelope was refused at this index. It may have been executed at another one."""
         if code == ANSWER_DROPPED:
             return self._read_again(item, message)
         known = code not in INDETERMINATE
@@ -507,7 +508,7 @@ class SessionCore:
         self._out.outcomes.extend((group.ticket, outcome) for group in item.groups)
 
     def _back_off(self, item: InFlight, message: Busy, now_ms: int) -> None:
-        """Wait when f+1 are busy, or the only one that was asked is; f liars delay nothing."""
+        """Back off if f+1 members are busy, or the only one asked. f liars cannot cause a delay."""
         collector = item.collector
         item.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:

@@ -19,7 +19,7 @@ from dwcp.event_loop import EventLoop
 from dwcp.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    collect_rarely()  # else a tenth of the start is spent on looking for garbage among modules
+    collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
 from dwcp.certificates import TlsFiles
 from dwcp_replica.node.config import (
@@ -39,7 +39,7 @@ from dwcp_replica.node.process import ReplicaProcess
 GARBAGE_OBJECTS: Final = 5_000
 """Fewer than in a gateway: here, garbage can hold large messages."""
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long a thread that has verified or synced waits for the event loop's to make room."""
+"""How long a worker thread waits before the event loop must release the interpreter lock."""
 
 _log = logging.getLogger("dwcp_replica")
 
@@ -67,7 +67,7 @@ def _token(path: Path | None) -> bytes | None:
 
 
 def _check_machine(name: str | None) -> None:
-    """Refuse a name that leads to no state machine before anything is opened."""
+    """Check that the state machine can be loaded, before any file is opened."""
     try:
         load_machine(name)
     except MachineNameError as error:
@@ -202,7 +202,7 @@ def _command(
 
 
 def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
-    """Run the event loop; a fault anywhere in it ends the process with its story."""
+    """Run the event loop. Any unhandled error is logged and ends the process."""
     loop_factory: Callable[[], asyncio.AbstractEventLoop] = EventLoop
     if os.environ.get("DWCP_NO_UVLOOP") == "1":
         _log.warning("uvloop-off", extra={"detail": "DWCP_NO_UVLOOP=1: plain asyncio, slower"})
@@ -219,7 +219,7 @@ def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
 
 
 def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log what no task caught, but for connections that closed while something was sent.
+    """Log uncaught errors, except those of connections that closed during a write.
 
     uvloop calls that a fatal error of the SSL protocol. The reader of the connection handles it.
     """
@@ -257,5 +257,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    faulthandler.enable()  # else an abort in a C library leaves nothing in the log
+    faulthandler.enable()  # otherwise, an abort in a C library leaves nothing in the log
     sys.exit(main())

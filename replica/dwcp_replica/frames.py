@@ -23,7 +23,7 @@ Take = Callable[[bytes], Awaitable[None] | None]
 IDLE_FRAMES_MAX: Final = 1000
 """Frames without a receiver, such as pings, between two checks. A flood would block the loop."""
 PING_AFTER: Final = 2
-"""Looks at a silent connection after which it is pinged."""
+"""The number of checks after which a silent connection is pinged."""
 _WHOLE: Final = 0x80
 _MASKED: Final = 0x80
 _MASK_BYTES: Final = 4
@@ -43,7 +43,7 @@ def encode_frames(frames: Sequence[bytes], *, masked: bool) -> bytes:
     """The bytes of binary frames, to be written at once.
 
     Clients must mask what they send. The mask is 0, which changes nothing: masks protect proxies
-    that read along, and TLS lets none do so.
+    that parse the traffic, and with TLS no proxy can.
     """
     parts: list[bytes] = []
     for frame in frames:
@@ -136,7 +136,7 @@ class FrameSocket(asyncio.Protocol):
     # --- for its owner --------------------------------------------------------------------------
 
     def send(self, *frames: bytes) -> int:
-        """Send binary frames in one write; the bytes that wait because the peer doesn't read."""
+        """Send binary frames in one write. Returns the number of bytes that are still unsent."""
         if self._transport.is_closing():
             return 0
         self._transport.write(encode_frames(frames, masked=False))
@@ -164,7 +164,7 @@ class FrameSocket(asyncio.Protocol):
         await asyncio.shield(self._ended)
 
     async def close(self, code: WSCloseCode, reason: bytes = b"", timeout_s: float = 0.5) -> None:
-        """Say why the connection ends, and end it, at the latest after `timeout_s`."""
+        """Send the close reason, and close the connection within `timeout_s`."""
         self._take = None
         if not self._transport.is_closing():
             self._say_close(code.to_bytes(2, "big") + reason)
@@ -175,7 +175,7 @@ class FrameSocket(asyncio.Protocol):
         self._transport.close()
 
     def abort(self) -> None:
-        """Let the connection go, whatever its state."""
+        """Drop the connection, whatever its state."""
         self._end(None)
         self._transport.close()
 
@@ -215,7 +215,7 @@ class FrameSocket(asyncio.Protocol):
             raise FrameError(WSCloseCode.UNSUPPORTED_DATA, "text-frame")
 
     def _pause(self, until: Awaitable[None]) -> None:
-        """Read no further before this is done: the sender's own queue fills meanwhile."""
+        """Stop reading until this is done. The sender's own queue fills meanwhile."""
         self._transport.pause_reading()
         self._waits = asyncio.ensure_future(until)
         self._waits.add_done_callback(self._resume)
@@ -255,7 +255,7 @@ class FrameSocket(asyncio.Protocol):
             self._write(WSMsgType.CLOSE, payload)
 
     def _check(self) -> None:
-        """Ping a peer that is silent for long; give the connection up if it stays silent."""
+        """Ping a peer that has been silent, and close the connection if it stays silent."""
         self._idle_frames = 0
         self._silent += 1
         if self._silent == PING_AFTER:
@@ -287,4 +287,4 @@ class FrameSocket(asyncio.Protocol):
 
 
 def _drop(frame: bytes) -> None:
-    """Nothing that comes after a close frame matters."""
+    """Discard everything that follows a close frame."""

@@ -1,7 +1,7 @@
 """The web console: what a browser shows of a cluster, served by the gateway under /console.
 
     overview.py   pure: turns reports into the overview that the page draws
-    monitor.py    asks the members, and tells everybody who watches
+    monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
     documents.py  documents that several browser windows edit together
     evidence.py   proofs that members lied, for the browser to check

@@ -242,7 +242,7 @@ def _elements(runs: Runs) -> Iterator[int]:
 
 
 def _after(sequence: ElementSequence, element: int) -> int:
-    """The position behind an element, or where it was if it is deleted."""
+    """The position after an element, or its former position if it is deleted."""
     position = sequence.position_of(element)
     return position + _is_visible(sequence, element, position)
 

@@ -1,7 +1,7 @@
 """Proofs that members lied, in a form that a browser can check by itself.
 
-A proof is two statements that no honest member signs both. The browser gets the signed bytes and
-the member's key, and checks the signatures before the reader's eyes.
+A proof consists of two contradicting statements of one member. The browser gets the signed bytes
+and the member's key, and verifies the signatures itself.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ async def proofs(cluster: Epochs, judge: Judge) -> list[Proof]:
 
 async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Shown]:
     try:
-        # unverified TLS: a proof is believed by its signatures
+        # TLS is not verified: the signatures authenticate a proof
         async with http.get(f"{member.client}/dwcp/v1/evidence", ssl=False) as response:
             return _decode_shown(await read_body(response, ANSWER_BYTES_MAX))
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):

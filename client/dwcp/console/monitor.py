@@ -1,4 +1,4 @@
-"""Asks the members how they are, and tells everybody who watches."""
+"""Polls the members' status, and sends it to the connected browsers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOOK_S: Final = 0.5
 LOOK_S_ALONE: Final = 5.0
 EVENTS_MAX: Final = 200
 EPOCHS_MAX: Final = 10
-"""Epochs from before the console started; nobody says when they began."""
+"""The number of earlier epochs to show. Their start times are unknown."""
 SAMPLES_MAX: Final = 240
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
@@ -87,7 +87,7 @@ class Monitor:
         """The newest News, as JSON."""
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll the members until cancelled."""
         timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
         async with aiohttp.ClientSession(timeout=timeout) as http:
             while True:

@@ -118,7 +118,7 @@ class Console:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse other web pages' requests; say errors as JSON."""
+        """Refuse requests from other web pages, and return errors as JSON."""
         if (reason := refusal(request, self._site.host_names())) is not None:
             return _problem(403, reason)
         try:

@@ -92,7 +92,7 @@ class GatewaySite:
         return await session_of(await self.backend(request))
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
-        """There is no choice."""
+        """A gateway serves only one cluster, so there are none to choose from."""
         del request
         return ()
 

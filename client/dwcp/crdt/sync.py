@@ -189,7 +189,7 @@ def _take_batch(document: Document, state: SyncState) -> tuple[Operation, ...]:
 
 
 def _must_speak(document: Document, state: SyncState) -> bool:
-    """True if the peer doesn't know our version, or knows it but we still lack operations."""
+    """True if the peer doesn't know our version, or if we still lack operations."""
     if state.said is None:
         return True
     if state.expecting:

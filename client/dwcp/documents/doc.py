@@ -42,7 +42,7 @@ class Doc:
 
     @property
     def status(self) -> Literal["local", "safe"]:
-        """local while an edit of this client waits for f+1 receipts."""
+        """Returns "local" while an edit of this client waits for f+1 receipts, else "safe"."""
         return "local" if self._owner.outbox(self.name).unsafe() else "safe"
 
     def view(self) -> Value:

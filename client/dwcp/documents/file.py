@@ -5,8 +5,8 @@ exactly what was committed. Rows carry a CRC-32, which SQLite does not have: a d
 out and counted, operations that depend on it wait, and anti-entropy fetches both again.
 
 `waiting` is a client's outbox: operations that f+1 members have not confirmed yet. A lock file
-allows only one process at a time: one key that writes from two copies of a document would look like
-a liar.
+allows only one process at a time: with two copies of a document, one key would sign conflicting
+edits.
 """
 
 from __future__ import annotations

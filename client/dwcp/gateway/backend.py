@@ -21,20 +21,20 @@ from dwcp.wire.operations import Operation, RangeRequest
 from dwcp.wire.watch import WatchEvent
 
 ETCD_VERSION: Final = "3.6.0"
-"""What the API is like; clients look whether it is 3.5.13 or newer."""
+"""The etcd version that we report. Clients check that it is 3.5.13 or newer."""
 UNIMPLEMENTED: Final = 12
 INTERNAL: Final = 13
 UNAVAILABLE: Final = 14
 UINT64: Final = 2**64
 TOO_LARGE: Final = "etcdserver: request is too large"
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
-"""etcd's: 1.5 MiB and what is around them."""
+"""etcd's limit: 1.5 MiB, plus room for the encoding."""
 
 _Response = TypeVar("_Response")
 
 
 class Unsupported(Exception):  # noqa: N818 it says what happened
-    """Nothing here does this; the message says what does."""
+    """The gateway does not support this call. The message says what to use instead."""
 
 
 class Backend:
@@ -51,14 +51,14 @@ class Backend:
         self.timeout_ms = timeout_ms
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None
-        """Users made through etcd's API; None where a file defines them."""
+        """Users that were created through etcd's API, or None if a file defines the users."""
         self.user: str | None = None
-        """The one of them that is served; None when nobody is asked who they are."""
+        """The authenticated user, or None if authentication is disabled."""
         self.address = ""
         self.newest = 1
-        """The highest revision that an answer had so far."""
+        """The highest revision of any answer so far."""
         self.told: tuple[Sequence[WatchEvent], list[Event]] = ((), [])
-        """The events that watches were told last, and their messages."""
+        """The latest watch events and their protobuf messages, cached for the other watches."""
 
     @property
     def member_id(self) -> int:
@@ -74,18 +74,18 @@ class Backend:
         return header, result
 
     def watch(self, key: bytes, range_end: bytes = b"", **how: Any) -> Watch:
-        """As Client.watch, for what the user may read. Raises errors.Refused."""
+        """Like Client.watch, but checks the user's permissions. Raises errors.Refused."""
         range_end = visible_end(key, range_end)
         self.check(RangeRequest(key, range_end))
         return self.client.watch(key, range_end, **how)
 
     def check(self, operation: Operation) -> None:
-        """Refuse what the user may not do."""
+        """Raise errors.Refused if the user lacks the permission for an operation."""
         if self.user is not None and self.accounts is not None:
             self.accounts.accounts.check(self.user, operation)
 
     def acting_as(self, user: str) -> Backend:
-        """The same for one user."""
+        """Return a backend that acts as this user."""
         found = copy(self)
         found.user = user
         return found
@@ -98,7 +98,7 @@ class Backend:
 
 
 def check_size(size_bytes: int) -> None:
-    """Refuse a message that is too large, with the words of etcd's gRPC."""
+    """Refuse a message that is too large, with the same text as etcd."""
     if size_bytes > REQUEST_BYTES_MAX:
         raise errors.Refused(
             errors.RESOURCE_EXHAUSTED,
@@ -108,12 +108,12 @@ def check_size(size_bytes: int) -> None:
 
 @lru_cache
 def number_of(public_key: bytes) -> int:
-    """What stands for a key where etcd has a member's id: 64 bits."""
+    """Convert a member's key into a 64-bit member id, as etcd has them."""
     return int.from_bytes(hashlib.sha256(public_key).digest()[:8], "big")
 
 
 def code_of(error: Exception) -> tuple[int, str] | None:
-    """The gRPC code and etcd's text for what went wrong; None for what nobody expects."""
+    """The gRPC code and etcd's text for an error, or None if the error is unexpected."""
     match error:
         case errors.TooLarge():
             return error.code, TOO_LARGE

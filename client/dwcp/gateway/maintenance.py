@@ -32,7 +32,7 @@ BLOB_BYTES: Final = 1024 * 1024
 
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
-    """Maintenance.Status: the store's status. The gateway reports itself as the leader."""
+    """Maintenance.Status: the store's status. Always names the first member as the leader."""
     header, result = await backend.ask(StatusRequest(), StatusResponse)
     size_bytes = max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(

@@ -36,14 +36,14 @@ _OK: Final = header_block((b"grpc-status", b"0"))
 _UNKNOWN: Final = header_block((b"grpc-status", b"2"))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
-"""Beside letters and digits: everything printable but the percent sign."""
+"""Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
 _Work = Callable[[Stream, Method], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
 
 
 class RpcServer:
-    """Answers calls of etcd's methods over the connections that it is given."""
+    """Serves etcd's gRPC methods on the connections that are passed to it."""
 
     unary = UNARY
     streams = STREAMS
@@ -55,11 +55,11 @@ class RpcServer:
         self._connections: set[_RpcConnection] = set()
 
     def connection(self) -> Connection:
-        """The protocol of a new connection."""
+        """Create the protocol object for a new connection."""
         return _RpcConnection(self._accept, self._connections)
 
     async def stop(self) -> None:
-        """End all connections; calls under way have a moment."""
+        """Close all connections, after a short grace period for running calls."""
         connections = list(self._connections)
         for connection in connections:
             connection.retire()
@@ -87,7 +87,7 @@ class RpcServer:
         stream.task = asyncio.create_task(self._guarded(work, stream, method))
 
     async def _guarded(self, work: _Work, stream: Stream, method: Method) -> None:
-        """Run a call; tell the client how it ended, and count it."""
+        """Run a call, send its status to the client, and count it."""
         began_s = time.monotonic()
         code = 0
         try:
@@ -122,7 +122,7 @@ class RpcServer:
 
 
 class _RpcConnection(Connection):
-    """One that its server knows as long as it lives."""
+    """A connection that is registered with its server while it is open."""
 
     def __init__(self, accept: Any, living: set[_RpcConnection]) -> None:
         super().__init__(accept)
@@ -140,7 +140,7 @@ class _RpcConnection(Connection):
 
 
 async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
-    """The messages that a client sends, until it has sent its last."""
+    """Yield the client's messages until it ends the stream."""
     while True:
         data = _next_message(stream)
         if data is not None:
@@ -152,7 +152,7 @@ async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, N
 
 
 def _next_message(stream: Stream) -> bytes | None:
-    """The first message of what has arrived, if it is complete. Raises errors.Refused."""
+    """Take the first buffered message, if it is complete. Raises errors.Refused."""
     if len(stream.body) < _PREFIX.size:
         return None
     compressed, size = _PREFIX.unpack_from(stream.body)
@@ -185,7 +185,7 @@ def _caller(stream: Stream) -> Caller:
 
 
 def decode(method: Method, data: bytes) -> Message:
-    """A request. Raises BadMessageError."""
+    """Decode a request. Raises BadMessageError."""
     try:
         return method.request.FromString(data)
     except DecodeError as error:

@@ -221,7 +221,7 @@ class _Stream:
             return [quiet] if told.request.progress_notify else []
         if (
             self._backend.told[0] is not news.events
-        ):  # all watches of the same keys get the same news
+        ):  # all watches of the same keys get the same events
             self._backend.told = (news.events, event_messages(news.events))
         events = self._backend.told[1]
         whole = pb.WatchResponse(header=header, watch_id=told.number, events=events)

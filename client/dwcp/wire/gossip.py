@@ -1,4 +1,4 @@
-"""Messages that synchronise documents. They travel beside the log and need no consensus.
+"""Messages that synchronize documents. They bypass the log and need no consensus.
 
     member A                         member B
     Digests (one for each part) -->

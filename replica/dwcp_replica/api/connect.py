@@ -195,7 +195,7 @@ class ConnectHandler:
                 service.unwatch(answers.answer)
 
     def _drop(self, request: web.Request) -> None:
-        """Cut a connection whose client does not read: no close frame would reach it."""
+        """Abort a connection whose client does not read. A close frame would not reach it."""
         self._metrics.rejected.labels("slow-reader").inc()
         _log.warning("client-too-slow", extra={"from": request.remote})
         if request.transport is not None:

@@ -171,7 +171,7 @@ class DocumentsHandler:
             await asyncio.wait((writer,))
 
     def _drop(self, request: web.Request) -> None:
-        """Cut a connection whose client does not read: no close frame would reach it."""
+        """Abort a connection whose client does not read. A close frame would not reach it."""
         self._metrics.rejected.labels("slow-reader").inc()
         if request.transport is not None:
             request.transport.abort()

@@ -55,7 +55,7 @@ def decode_request(frame: bytes) -> Envelope | Query | tuple[str, str]:
 
 
 def decode_frame(frame: bytes) -> _Frame | tuple[str, str]:
-    """As decode_request; over a connection a client may also watch, and name traces."""
+    """Like `decode_request`, but also accepts the messages that only a WebSocket allows."""
     if len(frame) > MAX_ENVELOPE_BYTES:
         return TOO_LARGE
     try:

@@ -85,7 +85,7 @@ class ClientService(Protocol):
         ...
 
     def unreadable(self, reason: str, message: str) -> Rejected:
-        """The signed and counted answer to a frame that holds no envelope."""
+        """Count a frame that contains no valid envelope, and return a signed rejection."""
         ...
 
 

@@ -1,14 +1,14 @@
-"""The engine's clock: monotonic, and without the time in which this process could not listen.
+"""The engine's clock: monotonic, and without the time in which this process was not scheduled.
 
-A process that got no processor looks at its clock before it reads what the others sent meanwhile.
-If all of that time counted, the process would take a working leader for a silent one. On a busy
-machine, members would replace one good leader after another. So when a look at the clock comes too
-late, the clock leaves the delay out.
+A process that was not scheduled reads its clock before it reads the messages that arrived
+meanwhile. If all of that time counted, it would conclude that a working leader is silent. On a busy
+machine, members would replace one good leader after another. So if a reading of the clock is late,
+the clock skips the delay.
 
-It must not leave out too much: on a machine that is always busy, every look is late, and a dead
-leader would be replaced only after many times the timeout. After a delay was left out, the clock
-counts everything until `COUNTED_PER_LEFT_OUT` times as long has passed. So a timeout takes at most
-4/3 of its time, plus one delay: the longest.
+It must not skip too much. On a machine that is always busy, every reading is late, and a dead
+leader would be replaced only after many times the timeout. After skipping a delay, the clock
+therefore counts everything until `COUNTED_PER_LEFT_OUT` times as long has passed. A timeout then
+takes at most 4/3 of its nominal time, plus the longest delay.
 
 This module reads no clock. The caller passes the readings in, which lets the simulator use it.
 """
@@ -23,9 +23,9 @@ COUNTED_PER_LEFT_OUT: Final = 3
 
 
 class ListeningClock:
-    """Seconds that never go back, whatever the order of looks and delays.
+    """A time in seconds that never goes back, whatever the order of readings and delays.
 
-    Each look adds to the time of the look before it, and what it adds is never negative.
+    Each reading adds to the previous time, and never a negative amount.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class ListeningClock:
         self._to_count_s = 0.0
 
     def look(self, monotonic_s: float, due_s: float) -> float:
-        """The engine's time at this reading of a monotonic clock; the look was due at `due_s`."""
+        """The engine's time at this reading of a monotonic clock, which was due at `due_s`."""
         if self._looked_s is None:
             self._looked_s = self._now_s = monotonic_s
         passed_s = max(0.0, monotonic_s - self._looked_s)

@@ -124,7 +124,7 @@ class RequestPool:
             self._executed.popitem(last=False)
 
     def clear(self) -> None:
-        """Drop all requests: they may have been executed while this replica wasn't looking.
+        """Drop all requests: they may have been executed without this replica noticing.
 
         Clients send them again.
         """

@@ -340,10 +340,7 @@ class LmdbRecords:
         return due
 
     def _count(self, upto: int) -> int:
-        """The number of layers up to a checkpoint.
-
-        One between may come from a commit that failed.
-        """
+        """The number of layers up to a checkpoint. A failed commit may have left an extra one."""
         return max((n for n, one in enumerate(self._layers, 1) if one.index <= upto), default=0)
 
     def _give_up(self) -> None:

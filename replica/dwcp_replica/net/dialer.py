@@ -83,7 +83,7 @@ class _PeerSocket(ClientWebSocketResponse):
 
 
 class PeerLink:
-    """The connection to one peer: dials, greets, sends frames, and dials again.
+    """The connection to one peer: dials, authenticates, sends frames, and redials.
 
     Frames are written at once while the peer takes them. Otherwise they wait in a queue.
     """

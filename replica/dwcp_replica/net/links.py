@@ -56,7 +56,7 @@ class Road(Protocol):
         ...
 
     def connected(self, member: int) -> bool:
-        """True while our connection to this member stands."""
+        """True while our connection to this member is open."""
         ...
 
     def sample(self, member: int) -> TcpSample | None:
@@ -80,7 +80,7 @@ class Pace:
 
 @dataclass(slots=True)
 class _Asked:
-    """A ping on its way: when it left (performance counter, ns), and the filler it carried."""
+    """An unanswered ping: when it was sent (performance counter, ns), and its padding."""
 
     at_ns: int
     probe_bytes: int

@@ -35,7 +35,7 @@ class HasOptions(Protocol):
 
 
 def sample(connection: HasOptions) -> TcpSample | None:
-    """The kernel's figures; None on a system that has none, and for a closed connection.
+    """The kernel's statistics, or None if they are unavailable or the connection is closed.
 
     A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
     uvloop, so we check first.

@@ -18,7 +18,7 @@ FALSE: Final = frozenset({"signature", "header-signature", "client-signature"})
 """Reasons for a refusal (core.effects.MessageRefused) that no honest member gives."""
 FALSE_FACTOR: Final = 50
 FACTOR: Final = 3
-"""How many times a message's own cost its sender waits."""
+"""After a refusal, the sender waits this multiple of the message's cost."""
 MESSAGE_S: Final = 0.0002
 BYTE_S: Final = 1e-8
 """About what it takes to read, decode and handle a message."""
@@ -29,7 +29,7 @@ Honest members send a whole window of them at once, and their votes wait behind 
 """
 PAUSE_S_MAX: Final = 1.0
 FORGER_S: Final = 5.0
-"""For how long after a false signature a member is a forger."""
+"""How long a member is treated as a forger after an invalid signature."""
 SHARE: Final = 0.2
 """Processor time that one member may cost, as a share of one core."""
 BURST_S: Final = 1.0
@@ -71,7 +71,7 @@ class Throttle:
         return max(0.0, (used_s - BURST_S) / SHARE)
 
     def is_forger(self, member: int, now_s: float) -> bool:
-        """True when it sent a false signature lately: each message is judged before the next."""
+        """True after a recent invalid signature. Each message is then checked before the next."""
         return now_s - self._forged_s.get(member, -FORGER_S) < FORGER_S
 
     def refused(self, member: int | None, reason: str, now_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Which client envelopes reach the core: signed, well formed, fresh, and not too many."""
+"""Decides which client envelopes reach the core: only signed, valid and new ones, within limits."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ class Admission:
         self.pulls.leave(answer)
 
     def unreadable(self, reason: str, message: str) -> Rejected:
-        """The answer to a frame that holds no envelope; see ClientService."""
+        """Reject a frame that contains no valid envelope; see ClientService."""
         self._metrics.rejected.labels(reason).inc()
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 

@@ -38,9 +38,9 @@ class Address:
 
 
 class Feature(StrEnum):
-    """A part of mode detection that a member may have switched on (docs/concepts/modes.md).
+    """A part of mode detection that can be enabled for each member (docs/concepts/modes.md).
 
-    FIRST_PROTOCOL: ask for the protocol of the genesis, whatever is decided.
+    FIRST_PROTOCOL: always ask for the protocol of the genesis, whatever mode was decided.
     """
 
     MEASURE = "measure"

@@ -2,10 +2,10 @@
 
     peers, clients ──> signatures checked on threads ──> worked off in turns ──> file, synced
                                                                                    └──> receipts
-The engine never waits for any of this: messages about documents are taken without waiting, bounded
-for each connection, and sent only when the engine has nothing to say. An operation is shown to
-others at once, since its author's signature speaks for it; a receipt is this member's own word, and
-leaves only when the operation is durable.
+The engine never waits for any of this: messages about documents go into a bounded queue for each
+connection, and are sent only when the engine has nothing to send. An operation is forwarded at
+once, because its author's signature authenticates it. A receipt is this member's own promise, so it
+is sent only when the operation is durable.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Waker(Protocol):
     """Tells a connection that frames are ready to send."""
 
     def wake(self, member: int) -> None:
-        """This member."""
+        """Signal that frames for this member are ready."""
         ...
 
 
@@ -169,7 +169,7 @@ class MemberDocuments:
         self._keys = self.quotas.keys = keys
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
-        """Sign receipts, and judge authors, under this record too from now on."""
+        """Add an epoch record, for signing receipts and checking authors."""
         self._authors.add(record)
         self._record, self._strategies_version = record, None  # Priority names clients
         keys = [member.identity for member in record.members]

@@ -1,4 +1,4 @@
-"""Steps the core and keeps its promises: durable first, then sent, executed and answered.
+"""Steps the core and carries out its effects in order: write, send, execute, answer.
 
     inbox ──step──> group being filled ──(one write, one fdatasync)──> send, execute, publish
       ^                                                                      │
@@ -293,7 +293,7 @@ class Engine:
         await self.inbox.filled.wait()
 
     def _set_alarm(self) -> None:
-        """Wake the engine for its next tick. An alarm that rings too early is set again."""
+        """Schedule the engine's next tick. A timer that fires too early is set again."""
         due_s = self._next_tick_s
         if self._alarm is None or self._alarm_s > due_s + TICK_S_MIN:
             if self._alarm is not None:

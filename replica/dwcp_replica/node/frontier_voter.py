@@ -116,7 +116,7 @@ class FrontierVoter:
                 await self.round(keys, time.time())
 
     async def round(self, keys: KeyStore, now_s: float) -> None:
-        """Follow what is agreed, then vote."""
+        """Apply the agreed frontiers, and then vote."""
         for name, frontier in keys.frontiers.all():
             await self._follow(name, frontier)
         retention_s = keys.strategies.settings.retention_s
@@ -185,7 +185,7 @@ class FrontierVoter:
     def _say(
         self, said: tuple[tuple[str, Frontier], ...], document: str, wanted: Frontier, now_s: float
     ) -> None:
-        """Vote, unless it counts already or is on its way."""
+        """Send a vote, unless it is already counted or in flight."""
         if (document, wanted) in said:
             return
         before = self._voted.get(document)
@@ -201,7 +201,7 @@ class FrontierVoter:
         self._submit(Envelope(signer.public_key, body, sig))
 
     async def _draw(self, document: Document, heads: Sequence[bytes]) -> bytes:
-        """The image at these heads. Other work goes on meanwhile."""
+        """Compute the image at these heads, without blocking other work."""
         known = self._drawn.get(document.name)
         if known is None or known[0] != tuple(heads):
             image = await asyncio.to_thread(document.material(heads).image)

@@ -57,7 +57,7 @@ class LogCompactor:
         self._copies = ThreadPoolExecutor(1, "dwcp-snapshot")
 
     def forgive(self) -> None:
-        """The damage of the log no longer matters: its replica may sign again."""
+        """Clear the log's damage marker, because the replica may sign again."""
         if self._wal is not None:
             self._wal.forgive()
 

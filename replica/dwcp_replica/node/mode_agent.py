@@ -37,13 +37,13 @@ from dwcp_replica.store import Store
 from dwcp_replica.store.network_reporter import NetworkReporter
 
 PLACE_ROUNDS: Final = 60
-"""Rounds of measuring before a leader hands over to a better placed one, and between two times."""
+"""The minimum number of measurement rounds before a leader hands over to a better placed one."""
 
 _log = logging.getLogger(__name__)
 
 
 class ModeAgent:
-    """Joins links, log and core; lives on the event loop."""
+    """Connects the link measurements, the log and the core. Runs on the event loop."""
 
     def __init__(
         self,
@@ -88,13 +88,13 @@ class ModeAgent:
         return Pace(policy.measure_ms, policy.probe_bytes, policy.rtt_low_us, policy.rate_bps)
 
     def parts(self) -> list[tuple[str, Work]]:
-        """What must run, by name (core/background.py)."""
+        """The background tasks, by name (core/background.py)."""
         if Feature.MEASURE in self._features:
             return [("links", partial(self.links.run, self.after_round)), ("modes", self.notice)]
         return [("modes", self.ask_repeatedly), ("modes", self.notice)]
 
     async def ask_repeatedly(self) -> None:
-        """Repeat the request for another protocol, if no round of measuring does it."""
+        """Repeat the request for another protocol, even if links are not measured."""
         while True:
             every_s = self._policy.measure_ms / 1000
             await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
@@ -115,11 +115,11 @@ class ModeAgent:
 
     @property
     def network(self) -> Reach:
-        """The cluster's network as the reports in the log say: their median now."""
+        """The cluster's network: the median of the current reports in the log."""
         return self._store.modes.network(self._store.stamp_ms)
 
     def after_round(self) -> None:
-        """There are new measurements."""
+        """Handle the results of a measurement round."""
         if self._store.target is None and self._engine.standing.me is not None:
             self._report()
             self._ask()
@@ -146,7 +146,7 @@ class ModeAgent:
     # --- placing --------------------------------------------------------------------------------
 
     def _place(self) -> None:
-        """Give the lead to a member under which operations take much less, once in a long while."""
+        """Occasionally hand over to a member under which operations would be much faster."""
         standing = self._engine.standing
         record, me = standing.record, standing.me
         leads = me is not None and self._engine.takes_part and standing.primary == me

@@ -48,7 +48,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
-    """Why a member cannot have this name; one that keeps its certificate changes its key."""
+    """Why a member cannot have this name. The same certificate means that only its key changes."""
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]

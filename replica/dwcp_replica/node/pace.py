@@ -1,8 +1,8 @@
 """Decides whether a write to the log is worth a thread.
 
 Handing a write to a thread and getting the answer back costs processor time and context switches:
-for a lone write, about a sixth of everything that a replica does. A quick disk has synced the log
-sooner than the event loop would notice.
+for a single write, about a sixth of everything that a replica does. With a fast disk, it is cheaper
+to let the event loop wait for the sync.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class _Waiting:
 
 
 class PendingPulls:
-    """The pulls that wait. `sign` makes a page of what was seen, `deny` a refusal."""
+    """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal."""
 
     def __init__(
         self,

@@ -52,7 +52,7 @@ def status(
     record: EpochRecord | None,
     running: RunningReplica | None,
 ) -> StatusView:
-    """The status of a process in any phase; `hindrance` is why it does not vote."""
+    """The status of a process in any phase. `hindrance` is the reason why it does not vote."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:

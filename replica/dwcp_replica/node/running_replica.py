@@ -83,11 +83,11 @@ _log = logging.getLogger(__name__)
 
 
 class StateDivergedError(Exception):
-    """This replica's state differs from what a quorum signed: it must not go on."""
+    """This replica's state differs from the one that a quorum signed, so it must stop."""
 
 
 class HaltedError(Exception):
-    """The engine found that going on could break a promise."""
+    """The engine stopped, because continuing could break a guarantee."""
 
 
 class RunningReplica:
@@ -365,7 +365,7 @@ class RunningReplica:
         return refusal
 
     def introduce(self, records: tuple[CertifiedRecord, ...]) -> None:
-        """Take records that came with the invitation; the engine checks each."""
+        """Pass the invitation's epoch records to the engine, which verifies them."""
         self.engine.inbox.put(Received(0, Records(records)))
 
     def _entered(self, event: EpochEntered) -> None:

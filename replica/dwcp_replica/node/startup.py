@@ -32,7 +32,7 @@ _DICE: Final = SystemRandom()
 
 
 class ClosedLog:
-    """Stands in for a log that is damaged in the middle and takes no more records.
+    """Replaces a log that is damaged in the middle and accepts no more records.
 
     The replica is mute then: it signs nothing that would have to be remembered.
     """
@@ -66,7 +66,7 @@ class Recovered:
 def recover(
     directory: DataDirectory, genesis: EpochRecord, machine: StateMachine | None = None
 ) -> Recovered:
-    """Read log and state, and bring the core to where it was.
+    """Restore the core from the log and the state. Blocks, and raises the errors of `durable`.
 
     Blocks; raises the faults of `durable`.
     """

@@ -21,18 +21,18 @@ _log = logging.getLogger(__name__)
 
 
 class TaskSupervisor:
-    """Starts parts by name; `failures` counts by part what did not stop the process."""
+    """Starts parts by name. `failures` counts, by part, the errors that did not end the process."""
 
     def __init__(self, failures: Counter) -> None:
         self._failures = failures
 
     def start(self, group: asyncio.TaskGroup, part: str, work: Work) -> asyncio.Task[None]:
-        """Run a part in this group: an error of a vital one ends the group."""
+        """Run a part in this task group. If a part that voting needs fails, the group ends."""
         running = work() if ends_process(part) else self._keep(part, work)
         return group.create_task(running, name=part)
 
     async def _keep(self, part: str, work: Work) -> None:
-        """Run something until it returns; start it again when it fails. Raises LocalFault."""
+        """Run a part until it returns, and restart it if it fails. Raises LocalFault."""
         restarts = Restarts()
         while True:
             began_s = time.monotonic()

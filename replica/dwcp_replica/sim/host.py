@@ -372,7 +372,7 @@ class Host:
             self._draining = False
 
     def _send_early(self) -> None:
-        """Let out what need not wait for the group that is about to be written."""
+        """Send the messages that need not wait for the next write."""
         while self.liar is None:
             ready = next((ready for ready in self._queue if ready.send), None)
             if ready is None or not ready.send[0].early:

@@ -1,7 +1,7 @@
 """Finds the events that a watch asks for, in order, from any revision that is not compacted.
 
 Replicas that have executed the same entries return the same events. A replica that is behind
-returns the first of them.
+returns a prefix of them.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ class ProtocolChoice:
 
     def on_preference(self, core: Core, preference: Preference) -> None:
         """Ask for the protocol that fits the network, or repeat that request."""
-        # What this member asked for last says nothing here: it may have been behind the others.
+        # Ignore this member's last request: it may have been behind the others.
         self._count_change(failover=_is_failover(core.record.protocol, preference.at_start))
         if core.sealed or core.waiting or core.halted is not None:
             return

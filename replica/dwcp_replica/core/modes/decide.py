@@ -6,7 +6,7 @@
   is long enough ago (cool-down).
 
 Unknown values are ignored. If too little is known, the present mode stays: for example, if the
-round trip is below 10 ms and the bandwidth is unknown.
+round trip is short, but a minimum bandwidth is set and the bandwidth is unknown.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A replica that gives up a view signs a statement of its log, a VIEW-CHANGE, and stores it before
 sending it. Afterwards it signs nothing below the view that it asks for. The VIEW-CHANGEs of a
 quorum for the same view are its election certificate. Everybody computes the start of the view from
-them (epochs.md, Recover), so a lying primary has no choice to abuse. The view's first entry is
+them (epochs.md, Recover), so a lying primary cannot choose the start. The view's first entry is
 empty. When it is final, so are all entries before it.
 
     in view v --timeout, proof of a lie, primary resigns, f+1 ask--> asks for v' > v

@@ -14,7 +14,7 @@ from typing import Final
 UNANSWERED_MAX: Final = 64
 """The maximum number of unanswered entries for one follower."""
 RESENT_BYTES_MAX: Final = 4 * 1024 * 1024
-"""A follower that was sent this much again waits for the next heartbeat."""
+"""After this many resent bytes, a follower has to wait for the next heartbeat."""
 
 
 @dataclass(slots=True)
