@@ -159,7 +159,7 @@ def main() -> None:
         text = options.write.read_text()
         options.write.write_text(rewritten(text, "memory", page(samples, commit)))
     if growth(samples) > options.growth_max:
-        sys.exit(f"memory grew by a factor of {growth(samples):.2f}: more than it may")
+        sys.exit(f"memory grew by a factor of {growth(samples):.2f}, which is above the limit")
 
 
 if __name__ == "__main__":

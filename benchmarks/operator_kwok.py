@@ -295,7 +295,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clusters", type=int, default=200)
     parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--kwok", type=Path, help="beside an API server that is there already")
+    parser.add_argument("--kwok", type=Path, help="use an API server that is already running")
     parser.add_argument("--write", type=Path)
     parser.add_argument("--signer", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -176,9 +176,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="of a load")
     parser.add_argument(
-        "--minutes", type=float, default=20.0, help="no round begins that ends later"
+        "--minutes", type=float, default=20.0, help="start no round that would end later than this"
     )
-    parser.add_argument("--place", type=Path, help="where the data lies: the disk that is measured")
+    parser.add_argument("--place", type=Path, help="the data directory, on the disk to be measured")
     parser.add_argument("--write", type=Path, help="a folder with performance.md")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=options.place) as directory:

@@ -191,7 +191,7 @@ class Client(Calls):
 
     async def __aenter__(self) -> Self:
         if self._tasks:
-            raise errors.ClientClosed("a client is used once: make a new one")
+            raise errors.ClientClosed("a client can be started only once: create a new one")
         self._running = True
         self._start(self._drive(), "dwcp-session")
         self._start(self._follower.run(), "dwcp-epochs")

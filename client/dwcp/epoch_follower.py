@@ -28,8 +28,8 @@ def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
     return errors.Refused(
         errors.PERMISSION_DENIED,
         f"the key {key.hex()[:12]}... is not a client of cluster {record.cluster} in epoch "
-        f"{record.epoch}: it was revoked, or is another cluster's, or epochs.msgpack beside it is "
-        "old; use the files that were made with the client",
+        f"{record.epoch}: it was revoked, it belongs to another cluster, or epochs.msgpack in "
+        "its directory is outdated. Use the files that were created with this client",
     )
 
 

@@ -24,8 +24,8 @@ from dwcp.wire.records import EpochRecord, SignedGenesis, scope_of
 from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier
 
 STOLEN_KEYS = (
-    "verified from genesis alone: this chain is as trustworthy as every key that any former "
-    "member ever held; pass an anchor signed by the admin key to rule out stolen old keys"
+    "verified from genesis alone: stolen keys of former members could have forged this "
+    "chain. To rule that out, pass an anchor that is signed with the admin key"
 )
 
 

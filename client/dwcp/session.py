@@ -467,7 +467,11 @@ class SessionCore:
             case tuple() if len(results) == count:
                 self._out.outcomes += share_out(item.groups, answer, results)
             case _:
-                got = "bytes that are no results" if results is None else f"{len(results)} results"
+                got = (
+                    "bytes that cannot be decoded as results"
+                    if results is None
+                    else f"{len(results)} results"
+                )
                 self._finish(item, Broken(f"{count} operations were answered by {got}"))
 
     def _refused_whole(self, item: InFlight, code: int, message: str, now_ms: int) -> None:

@@ -225,7 +225,7 @@ def _locked(path: Path) -> int:
     except BlockingIOError:
         os.close(fd)
         raise DocumentFileBusy(
-            f"{path} is locked: another process writes these documents; end it, or use --data of "
-            "another client"
+            f"{path} is locked: another process is using these documents. Stop it, or pass "
+            "another client's directory with --data"
         ) from None
     return fd

@@ -189,4 +189,6 @@ def decode(method: Method, data: bytes) -> Message:
     try:
         return method.request.FromString(data)
     except DecodeError as error:
-        raise BadMessageError(f"the message is no {method.request.__name__}: {error}") from None
+        raise BadMessageError(
+            f"the message is not a valid {method.request.__name__}: {error}"
+        ) from None

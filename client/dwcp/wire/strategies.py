@@ -95,7 +95,7 @@ def rule_problem(rule: StrategyRule) -> str | None:
     if rule.priorities and rule.strategy != "Priority":
         return f"{rule.strategy} takes no priorities: use Priority"
     if rule.strategy == "Priority" and not rule.priorities:
-        return "Priority needs priorities: name clients, and how high they rank"
+        return "Priority needs priorities: list the clients, each with its priority"
     if not rule.document and rule.match == "Name":
         return "a rule without a document is a prefix: it is for all of them"
     return None

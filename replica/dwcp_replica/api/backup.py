@@ -55,14 +55,14 @@ class BackupHandler:
         if after is not None and not (after.isdecimal() and len(after) < 20):
             return self._problems.json(400, "after", "after must be a log index")
         if self._busy:
-            return self._problems.json(503, "busy", "another backup is being made of this replica")
+            return self._problems.json(503, "busy", "another backup of this replica is in progress")
         found = self._host.backup()
         if found is None:
             return self._problems.json(
                 503,
                 "no-checkpoint",
-                "no certified state can be shown now: ask another replica, "
-                "or after the next checkpoint",
+                "this replica has no certified state yet: ask another replica, or retry "
+                "after the next checkpoint",
             )
         outline, view = found
         self._busy = True

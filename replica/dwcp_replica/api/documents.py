@@ -56,8 +56,8 @@ NAME_MAX: Final = 256
 KEEP_ALIVE_S: Final = 15.0
 _CLOSE_TIMEOUT_S: Final = 0.5
 QUOTA: Final = (
-    "the author's edits are over spec.documents.clientEditsMib: they are taken when older "
-    "ones were forgotten (keepEditsDays), or when the quota is raised"
+    "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
+    "older edits are deleted (keepEditsDays)"
 )
 
 _decode_sync: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
@@ -268,7 +268,9 @@ class DocumentsHandler:
             name = document_of(operation)
             if name != message.document or not documents.allows(operation.author, name, write=True):
                 return self._problems.json(
-                    403, "permission", "an author may not write, or names another document"
+                    403,
+                    "permission",
+                    "an author lacks write permission, or an operation is for another document",
                 )
         if len(documents.within_quota(message.operations)) < len(message.operations):
             return self._problems.json(403, "quota", QUOTA)

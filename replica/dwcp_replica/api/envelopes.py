@@ -79,7 +79,7 @@ class EnvelopeHandler:
             return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
         timeout_ms = _timeout_ms(request.query.get("timeout_ms"))
         if timeout_ms is None:
-            message = f"timeout_ms is a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"
+            message = f"timeout_ms must be a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"
             return self._problems.json(400, "timeout", message)
         try:
             asked = decode_request(await read_body(request, MAX_ENVELOPE_BYTES))
@@ -89,7 +89,10 @@ class EnvelopeHandler:
             return _respond(service.unreadable(*asked))
         answer = await _ask(service, asked, timeout_ms)
         if answer is None:
-            message = f"not executed within {timeout_ms} ms; it may still be: send the same again"
+            message = (
+                f"not executed within {timeout_ms} ms, but it may be executed later: resend the "
+                "same envelope"
+            )
             return self._problems.json(504, "timeout", message)
         return _respond(answer)
 

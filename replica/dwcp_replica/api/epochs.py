@@ -43,7 +43,7 @@ class EpochsHandler:
         """The certified records of the epochs after `from`, at most 64, as MessagePack."""
         word = request.query.get("from", "0")
         if not word.isdecimal() or len(word) > 18:
-            return self._problems.json(400, "from", "from is the number of an epoch")
+            return self._problems.json(400, "from", "from must be an epoch number")
         records = self._host.certified()
         if records is None:
             return self._problems.json(503, "not-running", "this replica is not running")

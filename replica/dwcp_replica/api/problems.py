@@ -84,9 +84,9 @@ class Problems:
         """Answer etcd's paths: a replica takes operations in signed envelopes only."""
         self._metrics.rejected.labels("etcd-path").inc()
         message = (
-            "a replica takes operations only in envelopes that a client signed: the etcd API is "
-            "served by `dwcp gateway`, which verifies replies for its users; or use `dwcp put`, "
-            "`dwcp get`, `dwcp del` or dwcp.Client"
+            "a replica accepts only signed envelopes. For etcd's API, connect to `dwcp "
+            "gateway`, which verifies the replies. Or use `dwcp put`, `dwcp get`, `dwcp del` "
+            "or dwcp.Client"
         )
         body = {"error": message, "code": GRPC_UNAUTHENTICATED, "message": message}
         return web.Response(status=401, text=json.dumps(body), content_type="application/json")

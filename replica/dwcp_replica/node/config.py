@@ -55,7 +55,7 @@ class Feature(StrEnum):
         known = ", ".join(cls)
         words = [] if text == "none" else text.split(",")
         if wrong := [word for word in words if word not in set(cls)]:
-            raise ValueError(f"{wrong[0]!r} is no feature: use some of {known}, or none")
+            raise ValueError(f"{wrong[0]!r} is not a feature: use some of {known}, or none")
         return frozenset(map(cls, words))
 
 

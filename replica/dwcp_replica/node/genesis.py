@@ -164,14 +164,13 @@ class MemberGenesis:
             raise GenesisRefusedError(
                 403,
                 "token-mac",
-                "this member was started without --token-file: "
-                "nobody can prove to it that a genesis is the right one",
+                "this member was started without --token-file, so it cannot authenticate a genesis",
             )
         right = hmac.digest(token, message, hashlib.sha256)
         if not hmac.compare_digest(right, mac):
             _log.warning("genesis-refused", extra={"reason": "token-mac"})
             raise GenesisRefusedError(
-                403, "token-mac", "the token MAC is not that of this member's token"
+                403, "token-mac", "the token MAC does not match this member's token"
             )
 
     def _foreign(self, record: EpochRecord) -> str | None:
@@ -187,9 +186,12 @@ class MemberGenesis:
             return f"the genesis does not name a member {config.name}"
         member = record.members[number]
         if member.identity != directory.first_key:
-            return f"the genesis names another key for {config.name} than this volume holds"
+            return f"the key of {config.name} in the genesis differs from the one on this volume"
         if member.certificate != directory.certificate_fingerprint:
-            return f"the genesis names another certificate for {config.name} than this volume holds"
+            return (
+                f"the certificate of {config.name} in the genesis differs from the one on this "
+                "volume"
+            )
         return None
 
     def _check_stored(self, stored: SignedGenesis) -> None:

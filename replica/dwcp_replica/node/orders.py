@@ -19,11 +19,11 @@ _SENTENCES: Final = {
     "sign it for the current record",
     "switch-signature": "the order does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
-    "switch-members": "the members of an order have different names and keys",
+    "switch-members": "each member in an order needs a unique name and key",
     "switch-count": "cannot have {n} members: Byzantine trust needs 3f+1 (4, 7, 10, ...), "
     "and Crash trust 1, 3 or 5",
-    "switch-clients": "an order that names clients names at least one, each with a name and a key "
-    "of its own, which is not a member's either",
+    "switch-clients": "an order for clients must list at least one. "
+    "Each needs a unique name and key, and must not use a member's key",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",
 }
 

@@ -27,13 +27,13 @@ def too_large(answer_bytes_max: int) -> Failure:
     """The answer would be too large. Nothing was changed."""
     return Failure(
         8,
-        f"the answer is larger than {answer_bytes_max} bytes allow: "
-        "ask for less with limit, keys_only or a narrower range, or in an envelope of its own",
+        f"the answer is larger than {answer_bytes_max} bytes: use limit, keys_only or a "
+        "narrower range, or send the request in a separate envelope",
     )
 
 
 def too_many_leases(leases_max: int) -> Failure:
     """The maximum number of leases is reached."""
     return Failure(
-        8, f"there are {leases_max} leases, the most allowed: revoke some, or share one among keys"
+        8, f"the limit of {leases_max} leases is reached: revoke some, or share one among keys"
     )

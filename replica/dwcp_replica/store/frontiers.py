@@ -69,7 +69,7 @@ class FrontierTable:
         data = self._records.get(VOTES + member)
         if data is None or vote.stamp_ms > _decode_votes(data).stamp_ms:
             return None
-        return Failure(9, "a later vote of this member counts already: send a new one")
+        return Failure(9, "a later vote of this member was already counted: send a new one")
 
     def vote(
         self, member: bytes, vote: FrontierVote, record: EpochRecord
@@ -78,7 +78,7 @@ class FrontierTable:
         if (failure := self.stale(member, vote)) is not None:
             return failure
         if list(vote.frontier.heads) != sorted(set(vote.frontier.heads)):
-            return Failure(3, "the heads of a frontier ascend")
+            return Failure(3, "the heads of a frontier must be in ascending order")
         self._forget_others(record)
         data = self._records.get(VOTES + member)
         before = () if data is None else _decode_votes(data).votes

@@ -271,7 +271,7 @@ class KeyStore:
             wanted = request.alarm
             return AlarmResponse(tuple(a for a in standing if wanted in ("NONE", a)))
         if request.alarm == "NONE":
-            return Failure(3, "which alarm? name NOSPACE or CORRUPT")
+            return Failure(3, "the alarm type is missing: use NOSPACE or CORRUPT")
         if request.action == "ACTIVATE":
             head.raised = tuple(sorted({*head.raised, request.alarm}))
             return AlarmResponse((request.alarm,))

@@ -218,7 +218,7 @@ class ModeTable:
         held = self.report_of_member(envelope.client)
         if held is None or report.stamp_ms > held.report.stamp_ms:
             return None
-        message = "a later report of this member counts already: send a new one"
+        message = "a later report of this member was already counted: send a new one"
         return Refusal(RefusalReason.SEQUENCE_REUSED, Failure(9, message))
 
     def report_of_member(self, identity: bytes) -> Held | None:

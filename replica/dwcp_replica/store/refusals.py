@@ -72,7 +72,7 @@ def check_shape(envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
             return None
         return malformed("session 0 is for one OpenSession, alone, at sequence 0 and acked 0")
     if opens:
-        return malformed("OpenSession stands alone in an envelope with session 0")
+        return malformed("OpenSession must be the only operation in an envelope with session 0")
     if body.sequence < 1:
         return malformed("sequence numbers start at 1")
     if body.acked >= body.sequence:

@@ -196,9 +196,9 @@ class Sessions:
                 RefusalReason.CLOCK,
                 Failure(
                     9,
-                    f"the client's clock says {operation.time_ms} ms, the cluster's agreed time "
-                    f"is {stamp_ms} ms; more than {tolerance_ms} ms apart no session opens: "
-                    "set the client's clock, then open a session with a new nonce",
+                    f"the client's clock says {operation.time_ms} ms, and the cluster's "
+                    f"agreed time is {stamp_ms} ms. They differ by more than {tolerance_ms} "
+                    "ms: set the client's clock, then open a session with a new nonce",
                 ),
                 final=operation.time_ms < stamp_ms,
             )
@@ -229,8 +229,8 @@ class Sessions:
             )
         elif self._closed_count.get(client, 0) >= limits.closed_per_client:
             advice = (
-                f"this client closed {limits.closed_per_client} sessions within minutes, the "
-                "most remembered: keep a session open and send many envelopes in it"
+                f"this client closed {limits.closed_per_client} sessions within minutes, "
+                "which is the limit: keep a session open and send many envelopes in it"
             )
         else:
             return None

@@ -45,7 +45,7 @@ class StrategyTable:
                 return Failure(3, problem)
         places = {(rule.document, rule.match, rule.path) for rule in rules}
         if len(places) < len(rules):
-            return Failure(3, "two rules are for the same documents and path: keep one")
+            return Failure(3, "two rules apply to the same documents and path: keep one")
         data = encode(request.settings)
         if len(data) > RULES_BYTES_MAX:
             return Failure(3, f"{len(data)} bytes of rules, at most {RULES_BYTES_MAX}: use fewer")
