@@ -189,7 +189,7 @@ def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
     """
 
     async def run(client: Client) -> None:
-        told = await client.doc(name).told()
+        told = await client.doc(name).conflict_report()
         show(told, indent=2)
 
     _with_client(data_dir, timeout_s, via, run)

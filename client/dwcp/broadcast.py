@@ -129,21 +129,21 @@ class Audience:
             if not self._by_prefix[prefix]:
                 del self._by_prefix[prefix]
 
-    def tell(self, news: News) -> list[Subscriber]:
+    def deliver(self, news: News) -> list[Subscriber]:
         """Deliver news to matching subscribers and return them. Equal ones share an object."""
         wanted: dict[Interest, list[WatchEvent]] = {}
         for event in news.events:
             for interest in self._interested(event.kv.key):
                 wanted.setdefault(interest, []).append(event)
-        told: list[Subscriber] = []
+        notified: list[Subscriber] = []
         for interest, events in wanted.items():
             if (own := _shown(news, interest, events)) is None:
                 continue
             for subscriber in self._by_interest[interest]:
                 if subscriber.position < news.revision:  # otherwise the watch starts later
                     subscriber.take(own)
-                    told.append(subscriber)
-        return told
+                    notified.append(subscriber)
+        return notified
 
     def _interested(self, key: bytes) -> Iterator[Interest]:
         for length in range(min(len(key), PREFIX_BYTES_MAX) + 1):
@@ -198,7 +198,7 @@ class Stream:
         replayed.add(subscriber)
         for news, _ in self._recent:
             if news.revision > subscriber.position:
-                replayed.tell(news)
+                replayed.deliver(news)
         self.audience.add(subscriber)
 
     def leave(self, subscriber: Subscriber) -> None:
@@ -213,7 +213,7 @@ class Stream:
         From time to time, the other watches get the current revision.
         """
         self.position = news.revision
-        told = self.audience.tell(news)
+        notified = self.audience.deliver(news)
         if news.events:
             self._keep(news)
         if now_s - self._told_s >= PROGRESS_S:
@@ -221,11 +221,11 @@ class Stream:
             self.hurried = dict.fromkeys(self.audience)
         if self.hurried:
             hurried, self.hurried = self.hurried, {}
-            for subscriber in told:
+            for subscriber in notified:
                 hurried.pop(subscriber, None)
             for subscriber in hurried:  # a watch that starts in the future needs no earlier events
                 subscriber.take(News(max(news.revision, subscriber.position), ()))
-        return told
+        return notified
 
     def _keep(self, news: News) -> None:
         """Buffer a limited amount of news for later subscribers."""
@@ -306,8 +306,8 @@ class Streams:
             return
         match news:
             case Delivery(_, revision, events):
-                told = stream.deliver(News(revision, events), now_s)
-                for subscriber in told:
+                notified = stream.deliver(News(revision, events), now_s)
+                for subscriber in notified:
                     if subscriber.is_full:
                         self._hold(stream, subscriber)
                 self._merge(stream)

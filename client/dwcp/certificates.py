@@ -68,7 +68,7 @@ class Renewed:
         self.context = files.context()
         self._told: object = None
 
-    def look(self) -> bool:
+    def reload(self) -> bool:
         """Reload the files if they have changed. True if the new files are usable."""
         try:
             stamps = self.files.stamps()
@@ -93,7 +93,7 @@ def renewing_context(files: TlsFiles) -> ssl.SSLContext:
     outer = files.context()
 
     def choose(connection: ssl.SSLObject, _name: str | None, _outer: Any) -> None:
-        renewed.look()
+        renewed.reload()
         connection.context = renewed.context
 
     outer.sni_callback = choose  # also called without a server name

@@ -211,7 +211,7 @@ def test_an_audience_finds_whom_a_search_through_all_would_find(
     for listener in listeners:
         audience.add(listener)
     events = tuple(WatchEvent("PUT", KeyValue(key, 2, 2, 1, b"")) for key in keys)
-    audience.tell(News(2, events))
+    audience.deliver(News(2, events))
     for listener in listeners:
         low, end = listener.interest.key, listener.interest.range_end
         wanted = [k for k in keys if k == low or (end and k >= low and (end == b"\0" or k < end))]

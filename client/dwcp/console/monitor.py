@@ -13,7 +13,16 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp.console.overview import Event, Overview, Sight, began, changes, known, overview, term
+from dwcp.console.overview import (
+    Event,
+    Observation,
+    Overview,
+    began,
+    changes,
+    known,
+    overview,
+    term,
+)
 from dwcp.fetch_status import ASK_S_MAX, NoReportError, ask
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
@@ -115,8 +124,12 @@ class Monitor:
 
     async def _look(self, http: aiohttp.ClientSession) -> None:
         record = self.cluster.record
-        sights = await asyncio.gather(*(self._sight(http, member) for member in record.members))
-        found = overview(record, {m.name: s for m, s in zip(record.members, sights, strict=True)})
+        observations = await asyncio.gather(
+            *(self._observe(http, member) for member in record.members)
+        )
+        found = overview(
+            record, {m.name: s for m, s in zip(record.members, observations, strict=True)}
+        )
         if (found.agreed.epoch or 0) > record.epoch:
             self.cluster.heard_of(found.agreed.epoch or 0)
         self._remember(found)
@@ -133,7 +146,7 @@ class Monitor:
         self._news.set_result(self.newest)
         self._news = asyncio.get_running_loop().create_future()
 
-    async def _sight(self, http: aiohttp.ClientSession, member: Member) -> Sight:
+    async def _observe(self, http: aiohttp.ClientSession, member: Member) -> Observation:
         problem = None
         try:
             self._reports[member.name] = await ask(http, self.cluster.genesis, member)
@@ -142,7 +155,7 @@ class Monitor:
             problem = str(error)
         heard_s = self._heard_s.get(member.name)
         age_ms = None if heard_s is None else int((time.monotonic() - heard_s) * 1000)
-        return Sight(self._reports.get(member.name), age_ms, problem)
+        return Observation(self._reports.get(member.name), age_ms, problem)
 
     def _remember(self, found: Overview) -> None:
         """Add to the timeline and to the samples."""

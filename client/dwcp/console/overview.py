@@ -27,7 +27,7 @@ _Said = TypeVar("_Said", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class Observation:
     """The last observation of a member: its last report, its age, and why there is no newer one."""
 
     report: StatusView | None = None
@@ -100,16 +100,22 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
     links: tuple[LinkRow, ...]
 
 
-def overview(record: EpochRecord, sights: Mapping[str, Sight]) -> Overview:
+def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
     """The cluster as the members of `record` report it."""
     n = len(record.members)
     needed = liars(n, record.trust) + 1
-    fresh = {name: one for name, one in sights.items() if one.problem is None}
+    fresh = {name: one for name, one in observations.items() if one.problem is None}
     reports = [one.report for one in fresh.values() if one.report is not None]
     agreed = agree(record, reports)
     names = [member.name for member in record.members]
     rows = tuple(
-        _row(member.name, member.client, sights.get(member.name, Sight()), agreed, reports)
+        _row(
+            member.name,
+            member.client,
+            observations.get(member.name, Observation()),
+            agreed,
+            reports,
+        )
         for member in record.members
     )
     return Overview(
@@ -215,18 +221,18 @@ def _common(values: Iterable[_Said], needed: int) -> _Said | None:
 
 
 def _row(
-    name: str, address: str, sight: Sight, agreed: Agreed, reports: Sequence[StatusView]
+    name: str, address: str, observation: Observation, agreed: Agreed, reports: Sequence[StatusView]
 ) -> MemberRow:
-    report = sight.report
-    if report is None or sight.problem is not None:
-        reason = sight.problem or "not asked yet"
+    report = observation.report
+    if report is None or observation.problem is not None:
+        reason = observation.problem or "not asked yet"
         return MemberRow(
             name=name,
             address=address,
             state="down",
             reason=reason,
             role="",
-            last_contact_ms=sight.age_ms,
+            last_contact_ms=observation.age_ms,
         )
     peers = [peer for other in reports for peer in other.peers if peer.name == name]
     suspicions = Counter(peer.suspicion for peer in peers if peer.suspicion is not None)
@@ -240,7 +246,7 @@ def _row(
         applied_index=report.applied_index,
         log_bytes=report.log_bytes,
         disk_free_bytes=report.disk_free_bytes,
-        last_contact_ms=sight.age_ms,
+        last_contact_ms=observation.age_ms,
         version=report.version,
         started_at=report.started_at,
         suspicion=next((word for word, count in suspicions.most_common(1) if count > 1), None),

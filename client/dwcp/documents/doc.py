@@ -90,9 +90,9 @@ class Doc:
         """
         return await self._owner.followed.follow(timeout_ms)
 
-    async def told(self) -> dict[str, Any]:
+    async def conflict_report(self) -> dict[str, Any]:
         """One member's report on this document's conflicts: open ones, history, strategies."""
-        return await self._owner.told(self.name)
+        return await self._owner.conflict_report(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
         """Wait until f+1 members show the same version. Raises errors.TimedOut."""

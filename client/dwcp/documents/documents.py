@@ -134,11 +134,11 @@ class Documents:
             if chosen and member not in self._connections:
                 self._connections[member] = self._connection(member, peer)
 
-    async def told(self, name: str) -> dict[str, Any]:
+    async def conflict_report(self, name: str) -> dict[str, Any]:
         """See Doc."""
-        from dwcp.documents.history import told  # it needs aiohttp, which is slow to import
+        from dwcp.documents.history import conflict_report  # imports aiohttp, which is slow
 
-        return await told(self._hooks, name, self._via)
+        return await conflict_report(self._hooks, name, self._via)
 
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""

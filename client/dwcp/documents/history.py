@@ -20,7 +20,9 @@ TOKEN_MS: Final = 60_000
 ANSWER_S: Final = 5.0
 
 
-async def told(hooks: Hooks, document: str, via: Collection[str] | None) -> dict[str, Any]:
+async def conflict_report(
+    hooks: Hooks, document: str, via: Collection[str] | None
+) -> dict[str, Any]:
     """Open conflicts, history and strategy statistics of one document.
 
     Uses the first member that answers. Raises TimedOut if none does.

@@ -447,7 +447,7 @@ class Replica:
             if not core.sealed and not core.waiting:
                 keeper.look_for_switch(core)
                 self._driver.follow_up(core)
-            epoch_switch.look(core)
+            epoch_switch.end_if_triggered(core)
             certified = slot.decided(core)
             if certified is None:
                 break

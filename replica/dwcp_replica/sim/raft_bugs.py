@@ -370,7 +370,7 @@ def leader_never_missed(patches: Patches) -> None:
         return None
 
     patches.set(timers, "why_stand", why_stand)
-    patches.set(leader_failure, "despair", lambda _core: None)
+    patches.set(leader_failure, "panic_reason", lambda _core: None)
 
 
 def appends_never_repeated(patches: Patches) -> None:

@@ -160,7 +160,7 @@ def switch_with_a_cc_of_liars(patches: Patches) -> None:
 
 def panics_of_liars(patches: Patches) -> None:
     """PANICs of f members are enough to end an epoch."""
-    patches.set(triggers, "doubters", lambda membership: (membership.n - 1) // 3)
+    patches.set(triggers, "needed_to_end", lambda membership: (membership.n - 1) // 3)
 
 
 def seals_unverified(patches: Patches) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from client.members import Members
-from dwcp.console.overview import Overview, Sight, changes, known, overview
+from dwcp.console.overview import Observation, Overview, changes, known, overview
 from dwcp.wire.status import EvidenceSummary, PeerView, StatusView
 
 RECORD = Members().genesis
@@ -19,9 +19,11 @@ def report(name: str, **other: object) -> StatusView:
 
 
 def seen(*reports: StatusView) -> Overview:
-    sights = {one.name: Sight(one, 0) for one in reports}
-    sights |= {name: Sight(None, None, "not reachable") for name in NAMES if name not in sights}
-    return overview(RECORD, sights)
+    observations = {one.name: Observation(one, 0) for one in reports}
+    observations |= {
+        name: Observation(None, None, "not reachable") for name in NAMES if name not in observations
+    }
+    return overview(RECORD, observations)
 
 
 def test_one_liar_changes_nothing_that_is_agreed() -> None:

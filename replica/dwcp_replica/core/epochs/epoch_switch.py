@@ -35,7 +35,7 @@ def consider(core: Core, sender: int, trigger: Trigger) -> None:
         core.refuse(sender, trigger, "trigger")
 
 
-def look(core: Core) -> None:
+def end_if_triggered(core: Core) -> None:
     """End the epoch if there is a committed SWITCH or a proof of equivocation."""
     if core.sealed or core.halted is not None:
         return
@@ -94,8 +94,8 @@ def on_panic(core: Core, sender: int, message: Panic) -> None:
     if not core.membership.signed(message.member, signed, message.sig):
         return core.refuse(sender, message, "signature")
     core.ending.panics[message.member] = message
-    if len(core.ending.panics) >= triggers.doubters(core.membership) and not core.sealed:
-        members = sorted(core.ending.panics)[: triggers.doubters(core.membership)]
+    if len(core.ending.panics) >= triggers.needed_to_end(core.membership) and not core.sealed:
+        members = sorted(core.ending.panics)[: triggers.needed_to_end(core.membership)]
         seals.seal_epoch(core, Panics(tuple(core.ending.panics[m] for m in members)))
     return None
 
@@ -168,7 +168,7 @@ def requested(core: Core) -> RequestedSwitch | None:
     """Combine requests for the same protocol into a SWITCH, if f+1 members have asked for it."""
     if not core.ending.requests:
         return None
-    needed = triggers.doubters(core.membership)
+    needed = triggers.needed_to_end(core.membership)
     for protocol in sorted({r.protocol for r in core.ending.requests.values()}):
         asking = [r for _, r in sorted(core.ending.requests.items()) if r.protocol == protocol]
         if len(asking) >= needed:

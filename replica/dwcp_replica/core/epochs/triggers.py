@@ -29,7 +29,7 @@ PROTOCOLS: Final = frozenset({"pbft", "raft"})
 """The protocols that this engine supports."""
 
 
-def doubters(membership: Membership) -> int:
+def needed_to_end(membership: Membership) -> int:
     """The number of members that must agree to end an epoch.
 
     It is f+1, so that one of them is honest, or a majority under Crash trust.
@@ -102,7 +102,7 @@ def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | No
     if record.forced is not None and switch.protocol not in (record.forced, record.protocol):
         return "switch-forced"
     askers = [request.member for request in switch.requests]
-    if len(set(askers)) != len(askers) or len(askers) < doubters(membership):
+    if len(set(askers)) != len(askers) or len(askers) < needed_to_end(membership):
         return "switch-requests"
     for request in switch.requests:
         if request.epoch != membership.record.epoch:
@@ -128,7 +128,7 @@ def holds(membership: Membership, trigger: Trigger) -> bool:
 
 def _panics_hold(membership: Membership, trigger: Panics) -> bool:
     members = [panic.member for panic in trigger.panics]
-    if len(set(members)) != len(members) or len(members) < doubters(membership):
+    if len(set(members)) != len(members) or len(members) < needed_to_end(membership):
         return False
     return all(
         panic.epoch == membership.record.epoch

@@ -14,7 +14,7 @@ PANIC_ELECTIONS: Final = 4
 """After this many failed elections in a row, a replica asks for PBFT."""
 
 
-def despair(core: Core) -> PanicReason | None:
+def panic_reason(core: Core) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED

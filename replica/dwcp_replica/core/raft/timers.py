@@ -89,7 +89,7 @@ def heartbeat(core: Core) -> None:
     oldest = core.pool.oldest_ms()
     if oldest is not None and core.now_ms - oldest > peers.heartbeat_every_ms(core):
         peers.forward_waiting(core)
-    if (reason := leader_failure.despair(core)) is not None:
+    if (reason := leader_failure.panic_reason(core)) is not None:
         role.panic(core, reason)  # this comes last because it may end the epoch
 
 
