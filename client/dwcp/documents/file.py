@@ -186,8 +186,9 @@ class DocumentFile:
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in hashes])
 
     def close(self) -> None:
-        """Close the file."""
-        self._db.close()
+        """Close the file. Waits for a write that another thread has started."""
+        with self._turn:
+            self._db.close()
         os.close(self._lock)
 
     @contextmanager

@@ -7,6 +7,8 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,23 @@ def write(doc: Document, text: str, person: int = 0) -> Operation:
         edit.insert("body", 0, text)
     assert edit.operation is not None
     return edit.operation
+
+
+def test_closing_waits_for_a_write_on_another_thread(tmp_path: Path) -> None:
+    """A cancelled task leaves its write running. SQLite crashes if the file is closed under it."""
+    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    closing = threading.Thread(target=file.close)
+
+    def waiting() -> Iterator[bytes]:  # runs inside the transaction
+        closing.start()
+        closing.join(0.1)
+        yield b"an operation"
+
+    file.append([("notes", write(notes, "hello"))], waiting())
+    closing.join(10)
+    file = DocumentFile(tmp_path / "documents.db")
+    assert file.load(rules()).waiting == {b"an operation"}
+    file.close()
 
 
 def test_what_was_appended_is_there_again(tmp_path: Path) -> None:
