@@ -1,82 +1,27 @@
 """What the reconcile loop needs from the place where a cluster runs.
 
-`kube` offers this with Pods, volumes and Secrets, `local` with processes and files. `read` takes a
-snapshot of everything, and later queries are answered from it. Actions may raise ActionError: the
-loop reports it and tries again in the next round.
+`kube` offers this with Pods, volumes and Secrets, `local` with processes and files. Actions may
+raise ActionError: the loop reports it and tries again in the next round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Collection, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Protocol
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import Origin
-from dwcp_operator.plan.observation import MemberObserved, Source
-from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_operator.cluster_state import ClientKey, ClusterState, MemberContact, ServedBackup
+from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventReason
-
-
-class ActionError(Exception):
-    """An action failed or cannot be done yet; the message says why."""
-
-
-class StoreError(ActionError):
-    """Keys or the genesis are missing, damaged or of another cluster: a user must restore them."""
-
-
-class UnreadableError(Exception):
-    """The resource holds something that this version cannot read."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClientKey:
-    """A client's private key, and the annotations that asked for this key."""
-
-    signer: Ed25519Signer
-    requested: Mapping[str, str] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class StoredGenesis:
-    """The genesis as it is stored at `place`, and as clients read it once it is published."""
-
-    place: str
-    record: bytes
-    epochs: bytes | None = None
-    published: bytes | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class BackupSource:
-    """The backup that the cluster starts from: its server's state, its origin, and any problem."""
-
-    state: Source = Source.ABSENT
-    origin: Origin | None = None
-    problem: str = ""
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 
 
 class Platform(Protocol):
     """One cluster on its platform."""
 
     @property
-    def cluster(self) -> DWCPCluster:
-        """The resource."""
-
-    @property
-    def cluster_id(self) -> str:
-        """A random id, given once: 32 hex digits."""
-
-    @property
-    def status(self) -> ClusterStatus | None:
-        """The status that was written last."""
-
-    @property
-    def joining(self) -> tuple[str, ...]:
-        """Replicas that will become members."""
+    def state(self) -> ClusterState:
+        """The result of the last `read`, updated by `set_members` and `write_status`."""
 
     async def read(self) -> bool:
         """Read everything; False when the resource is gone. Raises UnreadableError."""
@@ -84,12 +29,7 @@ class Platform(Protocol):
     async def write_status(self, status: ClusterStatus) -> bool:
         """Store the status; False when the resource has changed since it was read."""
 
-    def complete(self, status: ClusterStatus) -> ClusterStatus:
-        """Add platform-specific fields to the status."""
-
-    async def tell(
-        self, reason: EventReason, note: str, *, kind: Literal["Normal", "Warning"] = "Normal"
-    ) -> None:
+    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Report an event to the user."""
 
     async def tell_unusable(self, reason: EventReason, problem: str) -> None:
@@ -106,23 +46,11 @@ class Platform(Protocol):
     def member(self, name: str) -> MemberObserved:
         """The member's volume and process."""
 
-    def strangers(self) -> tuple[str, ...]:
-        """Replicas that run and are neither members nor joining."""
+    def contact(self, name: str) -> MemberContact:
+        """The member's addresses and token."""
 
-    def url(self, name: str) -> str | None:
-        """Where the member's client API can be reached now."""
-
-    def addresses(self, name: str) -> tuple[str, str]:
-        """The member's peer address and client URL, as epoch records name them."""
-
-    def genesis_on_volume(self, name: str) -> bytes | None:
-        """The genesis on the member's volume, where the platform can read volumes."""
-
-    async def create_volume(self, name: str) -> None:
-        """Create an empty volume."""
-
-    async def grow_volume(self, name: str) -> None:
-        """Ask for the volume size in the resource."""
+    async def ensure_volume(self, name: str) -> None:
+        """Create the member's volume, or grow it to the size in the resource."""
 
     async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
         """Start the member; it needs its one-time token unless it knows the published genesis."""
@@ -136,13 +64,13 @@ class Platform(Protocol):
     # --- keys and genesis ------------------------------------------------------------------------
 
     def admin_key(self) -> Ed25519Signer:
-        """The admin's key."""
+        """The admin's key. Raises StoreError."""
 
     def client_keys(self) -> Mapping[str, ClientKey]:
-        """The keys of the clients that the resource names, as far as they exist."""
+        """The existing keys of the clients that the resource names. Raises StoreError."""
 
-    def token(self, name: str) -> bytes | None:
-        """The member's one-time token, while it is kept."""
+    def authority(self) -> bytes | None:
+        """The authority (PEM) of the members' certificates; None if the records pin them."""
 
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether the admin's key and all client keys exist, and with `tokens` every token."""
@@ -151,26 +79,23 @@ class Platform(Protocol):
         """Create the missing keys and tokens."""
 
     async def replace_client_key(self, client: str) -> None:
-        """Create a client's key, in place of the one it has."""
+        """Give a client a new key."""
 
     async def remove_client(self, client: str) -> None:
         """Remove the keys and files of a client that was revoked."""
 
-    def authority(self) -> bytes | None:
-        """The authority (PEM) of the members' certificates; None if the records pin them."""
-
-    def genesis(self) -> StoredGenesis | None:
-        """The genesis that is stored."""
+    def genesis_on_volume(self, name: str) -> bytes | None:
+        """The genesis on the member's volume, if the platform can read volumes."""
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
-        """Store the genesis, once: ActionError if there is one."""
+        """Store the genesis. Raises ActionError if there is one already."""
 
     async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
         """Give these clients their key and `files`. Returns True if anything changed."""
 
     # --- starting from a backup ------------------------------------------------------------------
 
-    async def backup_source(self, *, begun: bool) -> BackupSource:
+    async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The backup that the members start from."""
 
     async def serve_backup(self) -> None:

@@ -17,13 +17,14 @@ from dwcp.console.actions import Action, Offer, Preview
 from dwcp.epochs import RecordChain
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
-from dwcp_operator.platform import Platform, StoreError, UnreadableError
+from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
     HAND_OVER_ANNOTATION,
@@ -137,7 +138,7 @@ async def view_of(platform: Platform, http: aiohttp.ClientSession) -> ClusterVie
         refuse(str(error))
     if found is None:
         refuse("the cluster has not started yet")
-    return ClusterView(platform.cluster, platform.status, *found)
+    return ClusterView(platform.state.cluster, platform.state.status, *found)
 
 
 def merge(tree: Tree, patch: Tree) -> None:

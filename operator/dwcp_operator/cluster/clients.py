@@ -24,8 +24,9 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.cluster.rights import Clientele, Granter, administrator, shown, wanted_rights
+from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.parameters import parameter_changes, parameters_of, protocol_for
-from dwcp_operator.platform import ActionError, Platform
+from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import AccessStatus, rotations
 from dwcp_operator.status.event_reasons import EventReason
 
@@ -85,11 +86,11 @@ class Clients:
 
     async def create_keys(self) -> None:
         """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
-        cluster, chain, keys = self._platform.cluster, self._chain, self._platform.client_keys()
+        cluster, keys = self._platform.state.cluster, self._platform.client_keys()
         self._removed -= {*cluster.spec.clients}
         for name in cluster.spec.clients:
             key, asked = keys.get(name), rotations(cluster.metadata.annotations, name)
-            is_good = key is not None and not is_revoked(chain, key.signer.public_key)
+            is_good = key is not None and not is_revoked(self._chain, key.signer.public_key)
             if not is_good or key is None or not asked.items() <= key.requested.items():
                 await self._platform.replace_client_key(name)
 
@@ -98,7 +99,7 @@ class Clients:
 
         Raises ActionError, such as when no member accepts the order.
         """
-        chain, spec = self._chain, self._platform.cluster.spec
+        chain, spec = self._chain, self._platform.state.cluster.spec
         held, present = named(chain.current), chain.current.parameters
         parameters, wanted = parameters_of(spec, present), self._keys()
         others = list(parameter_changes(present, parameters))
@@ -116,7 +117,7 @@ class Clients:
     async def _remove_former(self) -> None:
         """Remove the keys of clients that were revoked; each is looked for once."""
         former = {client.name for record in self._chain.records for client in record.clients}
-        for name in sorted(former - {*self._platform.cluster.spec.clients} - self._removed):
+        for name in sorted(former - {*self._platform.state.cluster.spec.clients} - self._removed):
             await self._platform.remove_client(name)
             self._removed.add(name)
 
@@ -124,7 +125,7 @@ class Clients:
 
     async def _set_rights(self, *, votes: bool) -> None:
         """Read the rights from the log when it is time, and change what differs."""
-        spec, before = self._platform.cluster.spec, self._platform.status
+        spec, before = self._platform.state.cluster.spec, self._platform.state.status
         if spec.access is None or not votes:
             return
         wanted = wanted_rights(spec.clients, spec.access)
@@ -139,14 +140,14 @@ class Clients:
 
     def _are_rights_set(self) -> bool:
         """Whether new clients already have the rights that the resource gives them."""
-        spec = self._platform.cluster.spec
+        spec = self._platform.state.cluster.spec
         return spec.access is None or self._granter.has_brought(
             wanted_rights(spec.clients, spec.access)
         )
 
     def pending(self) -> tuple[str, ...]:
         """The client settings that are not applied yet, one phrase each."""
-        spec, chain = self._platform.cluster.spec, self._genesis.chain
+        spec, chain = self._platform.state.cluster.spec, self._genesis.chain
         if chain is None or not self._genesis.published:
             return ()
         differing = {*named(chain.current)} ^ {*spec.clients}
@@ -160,8 +161,8 @@ class Clients:
     def status(self) -> tuple[AccessStatus, ...]:
         """The clients' rights as last read from the log, or from the status before the first
         read."""
-        before = self._platform.status
-        if self._platform.cluster.spec.access is None:
+        before = self._platform.state.status
+        if self._platform.state.cluster.spec.access is None:
             return ()
         if self._granter.status is not None:
             return self._granter.status
@@ -171,7 +172,7 @@ class Clients:
 
     def connect_administrator(self) -> Client:
         """A client with administrator rights. Raises BadCluster."""
-        return self.connect(administrator(self._platform.cluster.spec))
+        return self.connect(administrator(self._platform.state.cluster.spec))
 
     def connect(self, name: str) -> Client:
         """Create a client of the cluster. The caller starts and closes it.

@@ -11,12 +11,13 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.member_changes import MemberChanges
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.errors import ActionError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, roll_reason
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import Step
-from dwcp_operator.platform import ActionError, Platform
+from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventReason
 
@@ -74,11 +75,11 @@ class Executor:
                 await platform.create_keys()
                 await tell(EventReason.KEYS_CREATED, "created keys and one-time tokens")
             case steps.CreateVolume(member):
-                await platform.create_volume(member)
+                await platform.ensure_volume(member)
                 await tell(EventReason.VOLUME_CREATED, f"created the volume of {member}")
             case steps.GrowVolume(member):
-                await platform.grow_volume(member)
-                size = platform.cluster.spec.storage.size
+                await platform.ensure_volume(member)
+                size = platform.state.cluster.spec.storage.size
                 await tell(EventReason.VOLUME_GROWN, f"the volume of {member} grows to {size}")
             case steps.StartMember(member):
                 await platform.start_member(member, out.template, published=self._knows(member))
@@ -112,7 +113,7 @@ class Executor:
 
     def _knows(self, member: str) -> bool:
         """Whether a member holds the published genesis already, and needs no token."""
-        return self._genesis.published and member not in self._platform.joining
+        return self._genesis.published and member not in self._platform.state.joining
 
     async def _restart(self, member: str, seen: Situation, out: Rollout) -> None:
         reason = roll_reason(out, seen.observed.member(member))
@@ -136,7 +137,7 @@ class Executor:
         match step:
             case steps.CreateGenesis():
                 await genesis.create(self._observer.identities)
-                note = f"genesis record created, cluster id {self._platform.cluster_id}"
+                note = f"genesis record created, cluster id {self._platform.state.cluster_id}"
                 await tell(EventReason.GENESIS_CREATED, note)
             case steps.AdoptGenesis(member):
                 found = await self._observer.genesis_of(member)
@@ -150,7 +151,7 @@ class Executor:
                 assert genesis.signed is not None, "the record is stored before it is delivered"
                 probe = self._observer.probe(member)
                 if probe is not None:
-                    token = self._platform.token(member)
+                    token = self._platform.contact(member).token
                     genesis.collect(await probe.deliver(genesis.signed, token))
             case steps.CompleteGenesis():
                 await genesis.publish()

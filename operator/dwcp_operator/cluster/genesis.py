@@ -29,9 +29,10 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp.wire.signing import ZERO_HASH
+from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
 from dwcp_operator.plan.parameters import parameters_of
-from dwcp_operator.platform import Platform, StoreError
+from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import MembershipStatus
 
@@ -55,7 +56,7 @@ class Genesis:
 
     def refresh(self) -> None:
         """Load the stored genesis. Raises StoreError if it belongs to another cluster."""
-        stored = self._platform.genesis()
+        stored = self._platform.state.genesis
         if stored is None:
             self.signed, self.chain, self.published = None, None, False
             return
@@ -71,9 +72,7 @@ class Genesis:
         if self.signed is None or self.chain is None:
             return None
         members = self.chain.current.members
-        if (
-            self.chain.current.epoch > 0
-        ):  # no more signatures are needed: later members were invited
+        if self.chain.current.epoch > 0:  # later members were invited, and sign no genesis
             signed = frozenset(m.name for m in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
@@ -92,7 +91,7 @@ class Genesis:
         """
         if self.chain is None:
             return None
-        record, status = self.chain.current, self._platform.status
+        record, status = self.chain.current, self._platform.state.status
         known = status.membership if status is not None else None
         used = {m.name for one in self.chain.records for m in one.members}
         used |= set(known.used) if known is not None else set()
@@ -135,12 +134,9 @@ class Genesis:
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
-        cluster, keys = self._platform.cluster, self._platform.client_keys()
-        spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.cluster_id)
-        members = []
-        for name in cluster.member_names:
-            shown, (peer, client) = identities[name], self._platform.addresses(name)
-            members.append(Member(name, shown.identity, shown.certificate, peer, client))
+        cluster, keys = self._platform.state.cluster, self._platform.client_keys()
+        spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
+        members = (member_of(identities[name], self._platform) for name in cluster.member_names)
         return EpochRecord(
             cluster_id=cluster_id,
             cluster=cluster.metadata.name,
@@ -205,7 +201,8 @@ class Genesis:
 
     def _foreign(self, found: EpochRecord) -> str | None:
         """Why a genesis record is not this cluster's, as a clause; None when it is."""
-        metadata, cluster_id = self._platform.cluster.metadata, self._platform.cluster_id
+        state = self._platform.state
+        metadata, cluster_id = state.cluster.metadata, state.cluster_id
         if found.cluster_id.hex() != cluster_id:
             return f"it has cluster id {found.cluster_id.hex()}, not {cluster_id}"
         if (found.cluster, found.namespace) != (metadata.name, metadata.namespace):
@@ -213,6 +210,13 @@ class Genesis:
         if any(not m.name.startswith(f"{metadata.name}-") for m in found.members):
             return "its members are different"
         return None
+
+
+def member_of(shown: Identity, platform: Platform) -> Member:
+    """A replica's entry in an epoch record, from its verified identity."""
+    at = platform.contact(shown.name)
+    assert at.peer_address, f"{shown.name} has shown its identity, so it has an address"
+    return Member(shown.name, shown.identity, shown.certificate, at.peer_address, at.client_url)
 
 
 def _chain(signed: SignedGenesis, epochs: bytes | None) -> RecordChain:

@@ -14,7 +14,7 @@ import msgspec
 from dwcp import admin_orders as changes
 from dwcp.epochs import RecordChain
 from dwcp.wire.records import Member
-from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import DeliveryRefusedError, ProbeError, next_key, post_to_all
 from dwcp_operator.platform import Platform
@@ -30,7 +30,7 @@ class MemberChanges:
 
     async def invite(self, member: str) -> None:
         """Invite a new replica to the cluster. Raises ActionError."""
-        signed, token = self._genesis.signed, self._platform.token(member)
+        signed, token = self._genesis.signed, self._platform.contact(member).token
         assert signed is not None, "there is a cluster to join"
         probe = self._observer.probe(member)
         if probe is None or token is None:
@@ -73,8 +73,7 @@ class MemberChanges:
         shown = self._observer.identities.get(name)
         if shown is None:
             raise ProbeError(f"{name} has not sent its identity")
-        peer, client = self._platform.addresses(name)
-        return Member(name, shown.identity, shown.certificate, peer, client)
+        return member_of(shown, self._platform)
 
     @property
     def _chain(self) -> RecordChain:

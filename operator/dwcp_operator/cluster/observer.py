@@ -58,7 +58,7 @@ class Observer:
 
     def probe(self, member: str) -> Probe | None:
         """The client API of a member, where it can be reached now; None while it has no address."""
-        url = self._platform.url(member)
+        url = self._platform.contact(member).current_url
         return None if url is None else Probe(self._http, member, url)
 
     def probes(self) -> dict[str, Probe | None]:
@@ -68,21 +68,21 @@ class Observer:
     @property
     def _members(self) -> tuple[str, ...]:
         known = self._genesis.membership()
-        return self._platform.cluster.member_names if known is None else known.members
+        return self._platform.state.cluster.member_names if known is None else known.members
 
     async def observe(self) -> Observed:
         """Observe everything; the genesis comes last, since members may add signatures."""
         self.problems.clear()  # lasting problems are found again; former members are skipped
-        status = self._platform.status
+        status = self._platform.state.status
         known = status.membership if status is not None else None
         await self._follow(known.epoch if known is not None else 0)
         members = await self._look()
         newest = max((m.report.epoch for m in members if m.report is not None), default=0)
         if await self._follow(newest):
             members = await self._look()  # some may sign with another key now
-        joining = await asyncio.gather(*map(self._learner, self._platform.joining))
+        joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         signed = self._genesis.signed is not None
-        backup = await self._platform.backup_source(begun=signed)
+        backup = await self._platform.served_backup(begun=signed)
         self._genesis.origin = backup.origin or self._genesis.origin
         if backup.problem:
             self.problems["backup"] = backup.problem
@@ -93,7 +93,7 @@ class Observer:
             members=tuple(members),
             membership=self._genesis.membership(),
             joining=tuple(joining),
-            former=self._platform.strangers(),
+            former=self._platform.state.strangers,
         )
 
     async def _look(self) -> list[MemberObserved]:
@@ -159,7 +159,7 @@ class Observer:
         report: Report | None = None
         try:
             if probe is not None and signed is not None:
-                shown = await probe.identity(self._platform.token(name), None)
+                shown = await probe.identity(self._platform.contact(name).token, None)
                 self.identities[name], identity = shown, shown.identity
                 report = _learnt(await probe.standing(signed.record, identity))
         except ProbeError:
@@ -199,11 +199,10 @@ class Observer:
 
     async def _why_not(self, name: str) -> str | None:
         """A member's own reason for not being ready, or None if it does not answer."""
+        url = f"{self._platform.contact(name).current_url}/readyz"
         try:
             # TLS is not verified: this is only displayed, and never used for decisions
-            async with self._http.get(
-                f"{self._platform.url(name)}/readyz", timeout=TIMEOUT, ssl=False
-            ) as response:
+            async with self._http.get(url, timeout=TIMEOUT, ssl=False) as response:
                 said = await read_body(response, REASON_BYTES_MAX)
             reason = _decode_not_ready(said).reason
         except (aiohttp.ClientError, OSError, TimeoutError):
@@ -230,7 +229,8 @@ class Observer:
         if seen is not None and signed is None:
             # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
             return None, seen, None
-        self.identities[name] = shown = await probe.identity(self._platform.token(name), known_key)
+        token = self._platform.contact(name).token
+        self.identities[name] = shown = await probe.identity(token, known_key)
         return shown.identity, seen, None
 
     async def genesis_of(self, name: str) -> SignedGenesis | None:

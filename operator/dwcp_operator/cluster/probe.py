@@ -28,8 +28,8 @@ from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, check_genesi
 from dwcp.wire.rekey import NextKey, request_key, shown_fault
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import StatusView
+from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.observation import EvidenceSeen, Report, SwitchSeen
-from dwcp_operator.platform import ActionError
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 NONCE_BYTES: Final = 32

@@ -23,6 +23,7 @@ from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
+from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed
@@ -30,7 +31,7 @@ from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
-from dwcp_operator.platform import Platform, StoreError, UnreadableError
+from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
     Condition,
@@ -127,7 +128,7 @@ class Reconciler:
     async def _round(self, *, full: bool) -> float | None:
         if full and not await self._read():
             return None
-        out = rollout(self._platform.cluster, self._platform.status)
+        out = rollout(self._platform.state.cluster, self._platform.state.status)
         seen = await self._look(out)
         known = seen.observed.membership
         if known is not None and known.members != seen.desired.members:
@@ -143,7 +144,8 @@ class Reconciler:
             self._failed_rounds = self._failed_rounds + 1 if failures else 0
             again = acts or bool(failures) or self._executor.has_news
             self._stale = self._stale or again
-        documents, before = self._platform.cluster.spec.documents, self._platform.status
+        state = self._platform.state
+        documents, before = state.cluster.spec.documents, state.status
         ready = self._genesis.published and before is not None and is_available(before)
         if documents is not None and ready and not paused:
             self._agreed.want(documents.settings())
@@ -161,7 +163,7 @@ class Reconciler:
         if not await self._platform.read():
             return False
         self._genesis.refresh()
-        known, status = self._genesis.membership(), self._platform.status
+        known, status = self._genesis.membership(), self._platform.state.status
         if known is None:
             self._platform.set_members(None, ())
         else:
@@ -176,12 +178,12 @@ class Reconciler:
         wanted = self._wanted(out)
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
         observed = with_failing(
-            await self._observer.observe(), self._platform.status, utc_now(), watched_s
+            await self._observer.observe(), self._platform.state.status, utc_now(), watched_s
         )
         return situation(wanted, observed, plan(wanted, observed))
 
     def _wanted(self, out: Rollout) -> Desired:
-        cluster, chain = self._platform.cluster, self._genesis.chain
+        cluster, chain = self._platform.state.cluster, self._genesis.chain
         known, record = self._genesis.membership(), None if chain is None else chain.current
         members = None if known is None else known.members
         asked = desired(cluster, out, time.time_ns() // 1_000_000, members)
@@ -192,7 +194,7 @@ class Reconciler:
         """The status as it would be written now; nothing is done. None without a resource."""
         if not await self._read():
             return None
-        out = rollout(self._platform.cluster, self._platform.status)
+        out = rollout(self._platform.state.cluster, self._platform.state.status)
         return self._status(await self._look(out), out)
 
     async def observe(self) -> tuple[Observed, RecordChain] | None:
@@ -200,7 +202,7 @@ class Reconciler:
         if not await self._read() or self._genesis.chain is None:
             return None
         observed = await self._observer.observe()
-        status = self._platform.status
+        status = self._platform.state.status
         return with_failing(observed, status, utc_now(), math.inf), self._genesis.chain
 
     def _delay_s(self, steps: tuple[Step, ...]) -> float:
@@ -215,7 +217,7 @@ class Reconciler:
 
     async def _write(self, seen: Situation, out: Rollout, trouble: str) -> None:
         """Write the status if it has changed, and report the changes as events."""
-        before, after = self._platform.status, self._status(seen, out)
+        before, after = self._platform.state.status, self._status(seen, out)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
         self._in_doubt = self._steady.doubts(before, after)
@@ -240,23 +242,24 @@ class Reconciler:
             await self._platform.tell(told.reason, told.note, kind=told.kind)
 
     def _status(self, seen: Situation, out: Rollout) -> ClusterStatus:
-        before, now = self._platform.status, utc_now()
-        generation = self._platform.cluster.metadata.generation
+        state, now = self._platform.state, utc_now()
+        before, generation = state.status, state.cluster.metadata.generation
         if seen.desired.paused:
             # The current spec is not being applied, and observedGeneration must show that.
             generation = before.observed_generation if before is not None else 0
         status = cluster_status(
             seen,
             generation=generation,
-            cluster_id=self._platform.cluster_id,
+            cluster_id=state.cluster_id,
             before=before,
             now=now,
-            upgrade=upgrade_status(self._platform.cluster, out, seen),
+            upgrade=upgrade_status(state.cluster, out, seen),
             membership=self._membership(before, seen),
             access=self._executor.clients.status(),
             failing=failing_since(seen, before, now),
         )
-        return self._platform.complete(status)
+        update = {"storage_size": state.storage_size, "gateway": state.gateway}
+        return status.model_copy(update=update)
 
     def _membership(self, before: ClusterStatus | None, seen: Situation) -> MembershipStatus | None:
         """The membership section of the status."""
@@ -271,7 +274,7 @@ class Reconciler:
             names=known.members,
             used=tuple(sorted(known.used)),
             joining=change.joining if change is not None else (),
-            keys=rotation(self._platform.cluster.rotation, remembered, known.epoch),
+            keys=rotation(self._platform.state.cluster.rotation, remembered, known.epoch),
         )
 
     def _lasting_trouble(self) -> str:

@@ -16,8 +16,8 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp.errors import BrokenAnswer, DWCPError
 from dwcp.wire.operations import Access, AccessGetRequest, AccessGetResponse, Grant
+from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.access_order import Rights, SetRights, may_administer, plan_access
-from dwcp_operator.platform import ActionError
 from dwcp_operator.resource.access import AccessStatus, ClientAccess
 from dwcp_operator.resource.cluster import ClusterSpec
 

@@ -23,8 +23,8 @@ from kubernetes.aio.client import ApiClient, Configuration
 from kubernetes.aio.client.exceptions import ApiException
 from kubernetes.aio.config import load_incluster_config, load_kube_config
 
+from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.objects.names import MANAGER, Object
-from dwcp_operator.platform import ActionError
 from dwcp_operator.resource import backups
 from dwcp_operator.resource.cluster import API_VERSION, KIND
 

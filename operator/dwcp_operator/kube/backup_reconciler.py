@@ -19,6 +19,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
+from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.credentials import admin_of
 from dwcp_operator.kube.member_state import has_ended, is_going
@@ -28,7 +29,6 @@ from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.snapshot import subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
-from dwcp_operator.platform import StoreError, UnreadableError
 from dwcp_operator.resource.backups import (
     BackupCondition,
     BackupStatus,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dwcp.identity import Ed25519Signer
+from dwcp_operator.cluster_state import ClientKey
+from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.snapshot import Snapshot
-from dwcp_operator.platform import ClientKey, StoreError
 from dwcp_operator.resource.access import rotations
 
 

@@ -6,12 +6,12 @@ import logging
 import secrets
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final
 
 from dwcp_operator.kube.api import ApiError, KubeApi
 from dwcp_operator.kube.objects.names import MANAGER, Object, Subject
 from dwcp_operator.resource.cluster import API_VERSION, KIND
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 
 NOTE_LENGTH_MAX: Final = 1024
 
@@ -59,7 +59,7 @@ class Events:
         reason: EventReason,
         note: str,
         *,
-        kind: Literal["Normal", "Warning"] = "Normal",
+        kind: EventKind = "Normal",
     ) -> None:
         """Post an Event on a cluster, with the message `note`."""
         metadata = {"name": subject.name, "namespace": subject.namespace, "uid": subject.uid}
@@ -71,7 +71,7 @@ class Events:
         reason: EventReason,
         note: str,
         *,
-        kind: Literal["Normal", "Warning"] = "Normal",
+        kind: EventKind = "Normal",
     ) -> None:
         """Post an Event on a raw resource, which may be invalid."""
         metadata = raw["metadata"]

@@ -7,6 +7,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
+from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret
@@ -17,7 +18,6 @@ from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.platform import StoreError
 from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
 from dwcp_operator.status.event_reasons import EventReason
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets as random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -19,6 +19,14 @@ from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import TIMEOUT
+from dwcp_operator.cluster_state import (
+    ClientKey,
+    ClusterState,
+    MemberContact,
+    ServedBackup,
+    StoredGenesis,
+)
+from dwcp_operator.errors import StoreError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.events import Events, restart_reason
@@ -30,13 +38,12 @@ from dwcp_operator.kube.objects.pod import PodSettings, mounts_token, pod
 from dwcp_operator.kube.optional_objects import Extras, has_extras
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.plan.observation import MemberObserved, Source
-from dwcp_operator.platform import BackupSource, ClientKey, StoredGenesis, StoreError
-from dwcp_operator.resource.cluster import ClusterStatus, Condition, DWCPCluster
+from dwcp_operator.plan.observation import MemberObserved, Source, Volume
+from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 
 ORIGIN_BYTES_MAX: Final = 4096
 EPOCHS_BYTES_MAX: Final = 700_000
@@ -76,6 +83,7 @@ class KubePlatform:
         self._extras = Extras(writer, events)
         self._gateways = Gateways(writer, events, settings.pod)
         self._snapshot: Snapshot | None = None
+        self.state: ClusterState
         self._restarts: dict[str, int] = {}
         self._told = ""
 
@@ -90,25 +98,18 @@ class KubePlatform:
 
     # --- the resource ----------------------------------------------------------------------------
 
-    @property
-    def cluster(self) -> DWCPCluster:
-        """The resource."""
-        return self._subject.cluster
-
-    @property
-    def cluster_id(self) -> str:
-        """32 hex digits."""
-        return self._subject.cluster_id
-
-    @property
-    def status(self) -> ClusterStatus | None:
-        """The last written status, or None if it is missing or unreadable."""
-        return self._found.status
-
-    @property
-    def joining(self) -> tuple[str, ...]:
-        """Replicas that will become members."""
-        return self._subject.joining
+    def _remember(self, found: Snapshot) -> None:
+        self._snapshot = found
+        self.state = ClusterState(
+            cluster=found.subject.cluster,
+            cluster_id=found.subject.cluster_id,
+            status=found.status,
+            genesis=self._genesis(),
+            joining=found.subject.joining,
+            strangers=found.strangers,
+            storage_size=_storage_size(found),
+            gateway=gateway_status(found),
+        )
 
     async def read(self) -> bool:
         """Read everything. Returns False if the resource was deleted or recreated.
@@ -122,7 +123,7 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != found.subject.uid:
             return False  # a new resource with the same name starts from scratch
-        self._snapshot = found
+        self._remember(found)
         return True
 
     async def write_status(self, status: ClusterStatus) -> bool:
@@ -135,20 +136,10 @@ class KubePlatform:
             if not (error.is_conflict or error.is_missing):
                 raise
             return False
-        self._snapshot = replace(found, raw=written)
+        self._remember(replace(found, raw=written))
         return True
 
-    def complete(self, status: ClusterStatus) -> ClusterStatus:
-        """Add the gateways, and the largest size that a volume was asked to have."""
-        claims = (self._found.find(CLAIM, self._subject.claim(m)) for m in self._subject.members)
-        sizes = [c["spec"]["resources"]["requests"]["storage"] for c in claims if c is not None]
-        largest = max(sizes, key=lambda size: size_bytes(size) or 0, default=None)
-        update = {"storage_size": largest, "gateway": gateway_status(self._found)}
-        return status.model_copy(update=update)
-
-    async def tell(
-        self, reason: EventReason, note: str, *, kind: Literal["Normal", "Warning"] = "Normal"
-    ) -> None:
+    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Post an Event."""
         await self._events.post(self._subject, reason, note, kind=kind)
 
@@ -186,7 +177,7 @@ class KubePlatform:
             if not (refused.is_conflict or refused.is_missing):
                 raise
 
-    # --- what surrounds the members --------------------------------------------------------------
+    # --- supporting objects ----------------------------------------------------------------------
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
         """Services, policies, budget, monitoring and gateways; owners of volumes and keys."""
@@ -244,42 +235,36 @@ class KubePlatform:
     def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
         """Set the members from the newest epoch record; None before there is one."""
         subject = replace(self._subject, present=members, joining=joining)
-        self._snapshot = replace(self._found, subject=subject)
+        self._remember(replace(self._found, subject=subject))
 
     def member(self, name: str) -> MemberObserved:
         """Its Pod and its volume."""
-        return member_state(self._found, name, begun=self.genesis() is not None)
+        return member_state(self._found, name, begun=self.state.genesis is not None)
 
-    def strangers(self) -> tuple[str, ...]:
-        """Member Pods that belong to neither current nor joining members."""
-        return self._found.strangers
-
-    def url(self, name: str) -> str | None:
-        """The client API at the address of the member's Pod."""
-        address = (self._found.find(POD, name) or {}).get("status", {}).get("podIP")
-        if not address:
-            return None
-        return self._subject.url(f"[{address}]" if ":" in address else address)
-
-    def addresses(self, name: str) -> tuple[str, str]:
-        """Names in the cluster's DNS, which stay when the Pod's address changes."""
-        return f"{self._subject.host(name)}:{PEER_PORT}", self._subject.client_url(name)
+    def contact(self, name: str) -> MemberContact:
+        """Records hold DNS names, which never change. The operator itself uses the Pod's IP."""
+        subject = self._subject
+        ip = (self._found.find(POD, name) or {}).get("status", {}).get("podIP")
+        token = self._found.find(SECRET, subject.token_secret(name))
+        return MemberContact(
+            peer_address=f"{subject.host(name)}:{PEER_PORT}",
+            client_url=subject.client_url(name),
+            current_url=subject.url(f"[{ip}]" if ":" in ip else ip) if ip else None,
+            token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
+        )
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """Volumes are mounted by their members only."""
         del name
         return None
 
-    async def create_volume(self, name: str) -> None:
-        """Create the member's PersistentVolumeClaim."""
-        claim = storage.claim(self._subject, name, self._settings.access_mode)
-        await self._writer.create(claim)
-
-    async def grow_volume(self, name: str) -> None:
-        """Ask the claim for the size in the resource."""
-        found = self._found.find(CLAIM, self._subject.claim(name))
-        if found is not None:
-            await self._writer.merge(found, storage.growth_patch(self._subject, found))
+    async def ensure_volume(self, name: str) -> None:
+        """Create the member's PersistentVolumeClaim, or request the size in the resource."""
+        subject, found = self._subject, self._found.find(CLAIM, self._subject.claim(name))
+        if found is None or self.member(name).volume is Volume.ABSENT:
+            await self._writer.create(storage.claim(subject, name, self._settings.access_mode))
+        else:
+            await self._writer.merge(found, storage.growth_patch(subject, found))
 
     async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
         """Create the member's Pod; one that has ended is removed first, and replaced later."""
@@ -327,11 +312,6 @@ class KubePlatform:
         """Raises StoreError when they are missing or damaged."""
         return credentials.client_keys(self._found)
 
-    def token(self, name: str) -> bytes | None:
-        """The member's one-time token, while it is kept."""
-        found = self._found.find(SECRET, self._subject.token_secret(name))
-        return None if found is None else secrets.data_of(found)[secrets.TOKEN]
-
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether all Secrets with keys, and with `tokens` those with tokens, exist."""
         subject = self._subject
@@ -377,7 +357,7 @@ class KubePlatform:
             await self._writer.delete(objects.pop(place))
         seed = Ed25519Signer.generate().seed
         objects[place] = await self._writer.create(secrets.client_key(subject, client, seed))
-        self._snapshot = replace(self._found, objects=objects)
+        self._remember(replace(self._found, objects=objects))
 
     async def remove_client(self, client: str) -> None:
         """Remove the Secrets of a revoked client."""
@@ -392,13 +372,12 @@ class KubePlatform:
         name = self._subject.tls_secret
         if name is None:
             return None
-        return credentials.given_secret(self._found, name, "spec.tls", (AUTHORITY_FILE,))[
-            AUTHORITY_FILE
-        ]
+        data = credentials.given_secret(self._found, name, "spec.tls", (AUTHORITY_FILE,))
+        return data[AUTHORITY_FILE]
 
     # --- genesis ---------------------------------------------------------------------------------
 
-    def genesis(self) -> StoredGenesis | None:
+    def _genesis(self) -> StoredGenesis | None:
         """The record is in a ConfigMap; the Secret of the first client holds the complete one."""
         subject = self._subject
         kept = self._found.find(CONFIG_MAP, subject.genesis_map)
@@ -439,16 +418,16 @@ class KubePlatform:
 
     # --- starting from a backup ------------------------------------------------------------------
 
-    async def backup_source(self, *, begun: bool) -> BackupSource:
+    async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The state of the backup server. Its backup must match the resource's genesis hash."""
-        wanted, name = self.cluster.spec.restore, self._subject.restore_name
+        wanted, name = self.state.cluster.spec.restore, self._subject.restore_name
         found = self._found.find(POD, name)
         if wanted is None or found is None or is_going(found):
-            return BackupSource()
+            return ServedBackup()
         if self._found.find(SERVICE, name) is None:
-            return BackupSource()
+            return ServedBackup()
         if begun:
-            return BackupSource(Source.SERVING)
+            return ServedBackup(Source.SERVING)
         address = found.get("status", {}).get("podIP")
         try:
             async with self._http.get(
@@ -458,12 +437,12 @@ class KubePlatform:
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
             ended = last_words(found)
             problem = f"{name} cannot serve the backup: {ended}" if ended else ""
-            return BackupSource(Source.STARTING, problem=problem)
+            return ServedBackup(Source.STARTING, problem=problem)
         if origin.genesis.hex() != wanted.genesis_hash:
             problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
-            return BackupSource(Source.STARTING, problem=problem)
+            return ServedBackup(Source.STARTING, problem=problem)
         accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
-        return BackupSource(Source.SERVING, accepted)
+        return ServedBackup(Source.SERVING, accepted)
 
     async def serve_backup(self) -> None:
         """Create the Pod and the Service that serve the backup."""
@@ -479,6 +458,13 @@ class KubePlatform:
         found = self._found.find(POD, self._subject.restore_name)
         if found is not None and not is_going(found):
             await self._writer.delete(found)
+
+
+def _storage_size(found: Snapshot) -> str | None:
+    """The largest size that was requested for a member's volume."""
+    claims = (found.find(CLAIM, found.subject.claim(m)) for m in found.subject.members)
+    sizes = [c["spec"]["resources"]["requests"]["storage"] for c in claims if c is not None]
+    return max(sizes, key=lambda size: size_bytes(size) or 0, default=None)
 
 
 def _reclaimed(found: Snapshot) -> Iterator[Object]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter, ValidationError
 
+from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import (
     ACCOUNT,
     BUDGET,
@@ -28,7 +29,6 @@ from dwcp_operator.kube.api import (
     KubeApi,
 )
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
-from dwcp_operator.platform import UnreadableError
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 

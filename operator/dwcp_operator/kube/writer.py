@@ -7,10 +7,10 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import ApiError, Kind, KubeApi, kind_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.snapshot import Key, Snapshot
-from dwcp_operator.platform import ActionError
 
 
 class TakenError(ActionError):

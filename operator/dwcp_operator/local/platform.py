@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,14 @@ from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.genesis import TOKEN_BYTES
+from dwcp_operator.cluster_state import (
+    ClientKey,
+    ClusterState,
+    MemberContact,
+    ServedBackup,
+    StoredGenesis,
+)
+from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import replace_file, write_once
@@ -27,14 +35,6 @@ from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
-from dwcp_operator.platform import (
-    ActionError,
-    BackupSource,
-    ClientKey,
-    StoredGenesis,
-    StoreError,
-    UnreadableError,
-)
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, Storage
 from dwcp_operator.resource.manifest import ManifestError
@@ -46,7 +46,7 @@ from dwcp_operator.resource.pods import (
     tracing_variables,
 )
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
@@ -81,9 +81,10 @@ class LocalPlatform:
         self._manifest = b""
         self._file: ClusterFile
         self._cluster: DWCPCluster
+        self._stored_genesis: StoredGenesis | None = None
         self._members: tuple[str, ...] | None = None
         self._joining: tuple[str, ...] = ()
-        self._status = read_status(layout)
+        self.status = read_status(layout)
         self._told = ""
         self.gateway_variables: dict[str, str] = {}
         """The environment that the manifest asks for."""
@@ -91,27 +92,20 @@ class LocalPlatform:
     # --- the resource ----------------------------------------------------------------------------
 
     @property
-    def cluster(self) -> DWCPCluster:
-        """The manifest, without the fields that apply only to Kubernetes."""
-        return self._cluster
-
-    @property
-    def cluster_id(self) -> str:
-        """32 hex digits, from cluster.json."""
-        return self._file.cluster_id
-
-    @property
-    def status(self) -> ClusterStatus | None:
-        """The status that was written last."""
-        return self._status
-
-    @property
-    def joining(self) -> tuple[str, ...]:
-        """Replicas that will become members."""
-        return self._joining
+    def state(self) -> ClusterState:
+        """The manifest in it lacks the fields that apply only to Kubernetes."""
+        everyone = self._everyone()
+        return ClusterState(
+            cluster=self._cluster,
+            cluster_id=self._file.cluster_id,
+            status=self.status,
+            genesis=self._stored_genesis,
+            joining=self._joining,
+            strangers=tuple(m.name for m in self._file.members if m.name not in everyone),
+        )
 
     def has_changed(self) -> bool:
-        """Whether somebody has written another manifest since it was read."""
+        """Whether the manifest has changed since it was read."""
         try:
             return self._layout.manifest.read_bytes() != self._manifest
         except OSError:
@@ -127,28 +121,23 @@ class LocalPlatform:
         spec = manifest.spec.model_copy(update=UNUSED)
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_variables = tracing_variables(spec.tracing, f"{self._file.name}-gateway")
+        self._stored_genesis = self._genesis()
         return True
 
     async def write_status(self, status: ClusterStatus) -> bool:
-        """Write status.json, with what `dwcp status` shows besides."""
-        self._status = status
+        """Write status.json, with the other fields that `dwcp status` shows."""
+        self.status = status
         write_status(self._layout, self._file, status, self._processes.pids())
         return True
 
     def note_ready(self) -> None:
         """Record which members are ready, and remove tokens that are no longer needed."""
-        for member in self._status.members if self._status is not None else ():
+        for member in self.status.members if self.status is not None else ():
             self._processes.note_ready(member.name, ready=member.ready)
             if member.ready:
                 self._layout.token(member.name).unlink(missing_ok=True)
 
-    def complete(self, status: ClusterStatus) -> ClusterStatus:
-        """There is nothing to add."""
-        return status
-
-    async def tell(
-        self, reason: EventReason, note: str, *, kind: Literal["Normal", "Warning"] = "Normal"
-    ) -> None:
+    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Write a line."""
         del reason, kind
         self._emit(note)
@@ -200,30 +189,23 @@ class LocalPlatform:
 
     def _has_volume(self, name: str) -> bool:
         volume = self._layout.volume(name)
-        began = self.genesis() is not None and name not in self._joining
+        began = self._genesis() is not None and name not in self._joining
         return (volume / WRITTEN_LAST if began else volume).exists() and bool(self._ports(name))
 
-    def strangers(self) -> tuple[str, ...]:
-        """Replicas in cluster.json that are neither members nor joining."""
-        return tuple(m.name for m in self._file.members if m.name not in self._everyone())
-
-    def url(self, name: str) -> str | None:
-        """The client API on the loopback."""
-        place = self._ports(name)
-        return None if place is None else place.client_url
-
-    def addresses(self, name: str) -> tuple[str, str]:
-        """Its ports on the loopback."""
-        place = self._ports(name)
-        assert place is not None, f"{name} has no ports: its volume comes first"
-        return place.peer_address, place.client_url
+    def contact(self, name: str) -> MemberContact:
+        """Its ports on localhost. A replica has none until its volume is created."""
+        place, token = self._ports(name), _read(self._layout.token(name))
+        token = None if token is None else token.strip()
+        if place is None:
+            return MemberContact("", "", None, token)
+        return MemberContact(place.peer_address, place.client_url, place.client_url, token)
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis in the member's directory."""
         return _read(self._layout.volume(name) / GENESIS_FILE)
 
-    async def create_volume(self, name: str) -> None:
-        """Choose ports, and create the directory."""
+    async def ensure_volume(self, name: str) -> None:
+        """Choose ports, and create the directory. It has no size to grow."""
         if self._ports(name) is None:
             proxied = any(member.listen_port for member in self._file.members)
             client, peer, own = ports.choose(3)
@@ -236,10 +218,6 @@ class LocalPlatform:
     def _store(self, **changes: object) -> None:
         self._file = msgspec.structs.replace(self._file, **changes)
         store_cluster(self._layout, self._file)
-
-    async def grow_volume(self, name: str) -> None:
-        """Directories have no size."""
-        del name
 
     async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
         """Start the member's process."""
@@ -277,7 +255,7 @@ class LocalPlatform:
         """Stop a process. For a former member, also erase its key and release its ports."""
         if self._processes.look(name).process is not None:
             return self._processes.stop(name)
-        if name in self.strangers():
+        if name in self.state.strangers:
             (self._layout.volume(name) / IDENTITY_FILE).unlink(missing_ok=True)
             self._layout.token(name).unlink(missing_ok=True)
             self._store(members=tuple(m for m in self._file.members if m.name != name))
@@ -300,11 +278,6 @@ class LocalPlatform:
             for name, path in self._key_files().items()
             if path.exists()
         }
-
-    def token(self, name: str) -> bytes | None:
-        """The member's one-time token, while it is kept."""
-        found = _read(self._layout.token(name))
-        return None if found is None else found.strip()
 
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether all key files, and with `tokens` all tokens, exist."""
@@ -342,7 +315,7 @@ class LocalPlatform:
 
     # --- genesis ---------------------------------------------------------------------------------
 
-    def genesis(self) -> StoredGenesis | None:
+    def _genesis(self) -> StoredGenesis | None:
         """The complete one that clients read, or the record before all have signed."""
         for path in (self._layout.genesis, self._layout.record):
             if (found := _read(path)) is not None:
@@ -369,13 +342,13 @@ class LocalPlatform:
 
     # --- starting from a backup ------------------------------------------------------------------
 
-    async def backup_source(self, *, begun: bool) -> BackupSource:
+    async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The backup was checked when the directory was made; members read the file themselves."""
         del begun
         origin = _read(self._layout.origin)
         if origin is None or not self._layout.backup.exists():
-            return BackupSource()
-        return BackupSource(Source.SERVING, _decode_origin(origin))
+            return ServedBackup()
+        return ServedBackup(Source.SERVING, _decode_origin(origin))
 
     async def serve_backup(self) -> None:
         """Let members that start from now on read the backup."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
 
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,10 +15,10 @@ class Transition:
 
     reason: EventReason
     note: str
-    kind: Literal["Normal", "Warning"] = "Normal"
+    kind: EventKind = "Normal"
 
 
-_CONDITIONS: dict[tuple[str, str], tuple[EventReason, Literal["Normal", "Warning"]]] = {
+_CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
     ("Available", "True"): (EventReason.AVAILABLE, "Normal"),
     ("Available", "False"): (EventReason.UNAVAILABLE, "Warning"),
     ("Degraded", "True"): (EventReason.DEGRADED, "Warning"),

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.certificate_authority import RENEWED, VALID
 from dwcp_operator.kube.events import Events
@@ -18,7 +19,6 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import Snapshot, read
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.platform import StoreError
 from dwcp_operator.resource.access import rotation_annotation
 from kube.apiserver import ApiServer, serving
 from kube.subjects import resource, subject

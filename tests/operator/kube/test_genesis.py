@@ -11,9 +11,9 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
 from dwcp.wire.records import EpochRecord, Member, check_genesis, is_complete, scope_of
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.writer import TakenError
-from dwcp_operator.platform import StoreError
 from dwcp_operator.resource.cluster import ClusterStatus, KeyRotationStatus, MembershipStatus
 from kube.apiserver import ApiServer, serving
 from kube.genesis_setup import (
@@ -48,7 +48,7 @@ async def test_the_record_says_what_the_resource_says() -> None:
         assert [c.name for c in record.clients] == ["app"]
         assert record.members[2].peer == "demo-2.demo-members.shop.svc:7421"
         assert record.members[2].client == "https://demo-2.demo-members.shop.svc:7420"
-        assert record.cluster_id.hex() == platform.cluster_id
+        assert record.cluster_id.hex() == platform.state.cluster_id
 
 
 @in_loop

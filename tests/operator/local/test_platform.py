@@ -12,11 +12,11 @@ from dwcp.epochs import RecordChain
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import SignedGenesis, check_genesis, is_complete
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.plan.observation import Volume
-from dwcp_operator.platform import ActionError, StoreError, UnreadableError
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
 from kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
@@ -144,16 +144,16 @@ def test_a_replica_that_joins_has_ports_of_its_own_and_loses_them_with_its_key(
     platform = platform_of(layout)
     platform.set_members(tuple(SIGNERS), ("demo-4",))
     assert platform.member("demo-4").volume is Volume.ABSENT
-    asyncio.run(platform.create_volume("demo-4"))
+    asyncio.run(platform.ensure_volume("demo-4"))
     assert platform.member("demo-4").volume is Volume.PRESENT
     ports = {port for m in open_layout(layout.root)[1].members for port in m.own_ports}
     assert len(ports) == 10
     key = layout.volume("demo-4") / "identity.key"
     key.touch()
     platform.set_members(tuple(SIGNERS), ())
-    assert platform.strangers() == ("demo-4",)
+    assert platform.state.strangers == ("demo-4",)
     asyncio.run(platform.stop_member("demo-4"))
-    assert platform.strangers() == ()
+    assert platform.state.strangers == ()
     assert not key.exists()
     assert len(open_layout(layout.root)[1].members) == 4
 

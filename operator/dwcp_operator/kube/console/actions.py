@@ -17,6 +17,8 @@ from dwcp.fetch_records import http_session
 from dwcp.gateway.backend import UNAVAILABLE
 from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster_state import StoredGenesis
+from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
@@ -24,7 +26,6 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.snapshot import read_without_secrets
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.platform import StoredGenesis, UnreadableError
 
 _CODES: Final = {400: 3, 401: 16, 403: 7, 404: 5, 409: 9, 422: 3, 429: 8}
 """gRPC's codes for the API server's statuses."""
@@ -55,12 +56,12 @@ class _ReadOnlyPlatform(KubePlatform):
         self._raw = raw
 
     async def read(self) -> bool:
-        self._snapshot = await read_without_secrets(self._writer.api, self._raw)
+        self._remember(await read_without_secrets(self._writer.api, self._raw))
         return True
 
-    def genesis(self) -> StoredGenesis | None:
+    def _genesis(self) -> StoredGenesis | None:
         """The published copy is in a Secret. The observer gets its signatures from the members."""
-        stored = super().genesis()
+        stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 
 

@@ -1,0 +1,71 @@
+"""The values that a platform returns to the reconcile loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.records import Origin
+from dwcp_operator.plan.observation import Source
+from dwcp_operator.resource.access import GatewayStatus
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+
+
+@dataclass(frozen=True, slots=True)
+class StoredGenesis:
+    """The genesis as it is stored at `place`, and as clients read it once it is published."""
+
+    place: str
+    record: bytes
+    epochs: bytes | None = None
+    published: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterState:
+    """What a platform stores about one cluster, except for its keys."""
+
+    cluster: DWCPCluster
+    cluster_id: str
+    """32 hex digits that never change."""
+    status: ClusterStatus | None
+    """The status that was written last."""
+    genesis: StoredGenesis | None
+    joining: tuple[str, ...]
+    """Replicas that will become members."""
+    strangers: tuple[str, ...]
+    """Replicas that run and are neither members nor joining."""
+    storage_size: str | None = None
+    """The largest size that was requested for a volume."""
+    gateway: GatewayStatus | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MemberContact:
+    """How to reach a replica, and how to recognize it before an epoch record names its key."""
+
+    peer_address: str
+    client_url: str
+    """The two addresses for epoch records. They never change."""
+    current_url: str | None
+    """Where its client API can be reached right now."""
+    token: bytes | None
+    """Its one-time token, until that is deleted."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientKey:
+    """A client's private key, and the annotations that asked for this key."""
+
+    signer: Ed25519Signer
+    requested: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class ServedBackup:
+    """The backup that the cluster starts from: its server's state, its origin, and any problem."""
+
+    state: Source = Source.ABSENT
+    origin: Origin | None = None
+    problem: str = ""

@@ -1,0 +1,13 @@
+"""The errors that the reconcile loop reports to the user before it tries again."""
+
+
+class ActionError(Exception):
+    """An action failed or cannot be done yet; the message says why."""
+
+
+class StoreError(ActionError):
+    """Keys or the genesis are missing, damaged or from another cluster. Users must restore them."""
+
+
+class UnreadableError(Exception):
+    """The resource contains something that this version cannot read."""
