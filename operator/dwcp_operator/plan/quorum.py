@@ -1,20 +1,16 @@
-"""Quorum sizes from the number of members alone. See dwcp.wire.quorum."""
+"""dwcp.wire.quorum for the operator, where the number of members implies the trust."""
 
 from __future__ import annotations
 
-from typing import Final
-
 from dwcp.wire import quorum as votes
-
-TRUSTING: Final = frozenset((1, 3, 5))
-"""The possible sizes with spec.trust Crash. All other clusters have 3f+1 members."""
+from dwcp_operator.resource.rules import REPLICAS_TRUSTING
 
 
 def faulty_max(n: int) -> int:
     """How many of n members may fail: f under Byzantine trust, a minority under Crash trust."""
-    return (n - 1) // 2 if n in TRUSTING else votes.faults(n)
+    return n - quorum(n) if n in REPLICAS_TRUSTING else votes.faults(n)
 
 
 def quorum(n: int) -> int:
     """Votes such that any two quorums share an honest member."""
-    return votes.quorum(n, "Crash" if n in TRUSTING else "Byzantine")
+    return votes.quorum(n, "Crash" if n in REPLICAS_TRUSTING else "Byzantine")

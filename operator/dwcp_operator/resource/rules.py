@@ -61,7 +61,7 @@ PROTOCOL_OF: Final[Mapping[str, Literal["pbft", "raft"]]] = {
 """The protocol of a new cluster, by its mode."""
 TRUSTS: Final = ("Byzantine", "Crash")
 REPLICAS_TRUSTING: Final = (1, 3, 5)
-"""Numbers of members that trust each other: majorities of them decide."""
+"""The possible sizes with spec.trust Crash. All other clusters have 3f+1 members."""
 
 
 def first_mode(mode: str, trust: str) -> str:

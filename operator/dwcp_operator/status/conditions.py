@@ -20,9 +20,10 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.observation import Desired, Observed
-from dwcp_operator.plan.quorum import TRUSTING, faulty_max, quorum
+from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor
 from dwcp_operator.resource.cluster import Condition
+from dwcp_operator.resource.rules import REPLICAS_TRUSTING
 from dwcp_operator.status.mode_reason import mode_reason
 from dwcp_operator.status.progress import activity, waiting
 
@@ -340,7 +341,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
         return "Unknown", Reason.CLAIM, f"too few members confirm it: {claims}"
-    if seen.n in TRUSTING:
+    if seen.n in REPLICAS_TRUSTING:
         return (
             "False",
             Reason.NO_LIES_TOLERATED,
