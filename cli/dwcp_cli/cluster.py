@@ -253,9 +253,9 @@ def _event(line: str) -> None:
 
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
-    from dwcp_operator.local.control import members_tree
+    from dwcp_operator.local.control import printable
 
-    show(status.manifest(), _table(members_tree(layout, status)))
+    show(status.manifest(), _table(printable(layout, status)["members"]))
     data = _shown(layout.root)
     say(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
 
@@ -390,12 +390,12 @@ def _local_tree(data_dir: Path) -> dict[str, Any]:
     seen = _seen_by_supervisor(data_dir)
     if seen is not None:
         return seen
-    from dwcp_operator.local.control import look
+    from dwcp_operator.local.control import look, printable
     from dwcp_operator.local.errors import LocalError
 
     layout = _open(data_dir)
     try:
-        return asyncio.run(look(layout))
+        return printable(layout, asyncio.run(look(layout)))
     except LocalError as error:
         _fail(str(error), EXIT_REFUSED)
 

@@ -36,6 +36,8 @@ from dwcp_operator.local.control import look
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout
+from dwcp_operator.local.processes import find_members
+from dwcp_operator.resource.cluster import ClusterStatus
 
 PREFIX: Final = "demo/"
 WRITERS: Final = 4
@@ -178,22 +180,22 @@ class DemoCluster:
             raise DemoFailedError(f"dwcp {arguments[0]} failed:\n{done.stdout}{done.stderr}")
         return done.stdout
 
-    async def status(self) -> dict[str, Any]:
-        """What `dwcp status -o json` prints."""
+    async def status(self) -> ClusterStatus:
+        """The cluster's status, as the members report it now."""
         return await look(self._layout)
 
-    async def member(self, name: str) -> dict[str, Any]:
-        """One member of the status."""
-        members: list[dict[str, Any]] = (await self.status())["members"]
-        return next(m for m in members if m["name"] == name)
+    def pid(self, name: str) -> int | None:
+        """A member's process id, or None if it is not running."""
+        process = find_members(self._layout, [name]).get(name)
+        return None if process is None else int(process.pid)
 
-    async def stop_member(self, name: str, number: signal.Signals) -> int:
+    def stop_member(self, name: str, number: signal.Signals) -> int:
         """Signal a member; returns the process id it had."""
-        pid = (await self.member(name))["pid"]
+        pid = self.pid(name)
         if pid is None:
             raise DemoFailedError(f"{name} is not running, so it cannot be stopped")
         os.kill(pid, number)
-        return int(pid)
+        return pid
 
     def lie(self, name: str) -> None:
         """Let the member lie from its next start on."""
@@ -240,11 +242,11 @@ class Story:
 
         await wait_for(f"{count} acknowledged writes", once)
 
-    async def _new_view(self, old: dict[str, Any], killed_at: float) -> dict[str, Any]:
-        async def once() -> dict[str, Any] | None:
+    async def _new_view(self, old: ClusterStatus, killed_at: float) -> ClusterStatus:
+        async def once() -> ClusterStatus | None:
             now = await self.cluster.status()
-            moved = now["view"] is not None and now["view"] > old["view"]
-            return now if moved and now["primary"] != old["primary"] else None
+            moved = now.view is not None and now.view > (old.view or 0)
+            return now if moved and now.primary != old.primary else None
 
         status = await wait_for("a new view with another primary", once)
         await self._writes(50, killed_at)
@@ -253,14 +255,14 @@ class Story:
     async def kill_the_primary(self) -> str:
         """SIGKILL: another member leads, and nothing acknowledged is lost."""
         old = await self.cluster.status()
-        killed, at = str(old["primary"]), time.monotonic()
-        pid = await self.cluster.stop_member(killed, signal.SIGKILL)
+        killed, at = str(old.primary), time.monotonic()
+        pid = self.cluster.stop_member(killed, signal.SIGKILL)
         new = await self._new_view(old, at)
         pause_ms = self.load.longest_pause_ms(at)
-        self._row("primary killed", f"{killed} (SIGKILL, pid {pid}) in view {old['view']}")
+        self._row("primary killed", f"{killed} (SIGKILL, pid {pid}) in view {old.view}")
         self._row(
             "view change",
-            f"view {new['view']}, primary {new['primary']}; longest pause {pause_ms} ms",
+            f"view {new.view}, primary {new.primary}; longest pause {pause_ms} ms",
         )
         checked = await self.load.check_all()
         self._row("nothing lost", f"{checked} acknowledged writes read back")
@@ -268,10 +270,11 @@ class Story:
         return killed
 
     async def _restarted(self, name: str, old_pid: int) -> None:
-        async def once() -> dict[str, Any] | None:
-            member = await self.cluster.member(name)
-            fresh = member["pid"] not in (None, old_pid)
-            return member if fresh and member["ready"] else None
+        async def once() -> bool | None:
+            if self.cluster.pid(name) in (None, old_pid):
+                return None
+            members = (await self.cluster.status()).members
+            return any(m.name == name and m.ready for m in members) or None
 
         await wait_for(f"{name} restarted and ready", once)
 
@@ -279,8 +282,7 @@ class Story:
         """With no writes under way, all members have executed the same entries."""
 
         async def once() -> int | None:
-            members: list[dict[str, Any]] = (await self.cluster.status())["members"]
-            applied = {m["appliedIndex"] for m in members}
+            applied = {m.applied_index for m in (await self.cluster.status()).members}
             return applied.pop() if len(applied) == 1 and None not in applied else None
 
         index = await wait_for(f"{name} caught up", once)
@@ -289,26 +291,26 @@ class Story:
     async def let_the_next_primary_lie(self) -> str:
         """The next leader lies to members and to clients: it is named, nobody is deceived."""
         status = await self.cluster.status()
-        names = [str(m["name"]) for m in status["members"]]
-        primary = str(status["primary"])
+        names = [m.name for m in status.members]
+        primary = str(status.primary)
         liar = names[(names.index(primary) + 1) % len(names)]
         self.cluster.lie(liar)
-        await self._restarted(liar, await self.cluster.stop_member(liar, signal.SIGTERM))
+        await self._restarted(liar, self.cluster.stop_member(liar, signal.SIGTERM))
         before = await self.cluster.status()
         reads, at = self.load.reads, time.monotonic()
-        pid = await self.cluster.stop_member(str(before["primary"]), signal.SIGTERM)
+        pid = self.cluster.stop_member(str(before.primary), signal.SIGTERM)
         await self._writes(50, at)
         pause_ms = self.load.longest_pause_ms(at)
-        self._row("hand-over", f"{before['primary']} (SIGTERM) to {liar}; pause {pause_ms} ms")
+        self._row("hand-over", f"{before.primary} (SIGTERM) to {liar}; pause {pause_ms} ms")
         evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         after = await wait_for(f"{liar} no longer leads", lambda: self._led_by_another(liar))
         await self._writes(50, time.monotonic())
-        await self._restarted(str(before["primary"]), pid)
+        await self._restarted(str(before.primary), pid)
         checked = await self.load.check_all()
         self._row("liar leads, lies", f"{liar} is replaced; proof: {evidence}")
-        where = f"epoch {after['epoch']}, view {after['view']}"
-        self._row("liar deposed", f"{where}, primary {after['primary']}")
+        where = f"epoch {after.epoch}, view {after.view}"
+        self._row("liar deposed", f"{where}, primary {after.primary}")
         self._row("liar caught", f"the client got answers of {liar} that f+1 others contradict")
         self._row(
             "nobody deceived",
@@ -319,7 +321,7 @@ class Story:
 
     async def _evidence(self, liar: str) -> str | None:
         """Describe the proof against the liar, once the operator has replaced it."""
-        if any(member["name"] == liar for member in (await self.cluster.status())["members"]):
+        if any(member.name == liar for member in (await self.cluster.status()).members):
             return None
         for proof in await self.cluster.proofs():
             if proof["member"] == liar:
@@ -329,9 +331,9 @@ class Story:
     async def _seen_by_client(self, liar: str) -> bool | None:
         return liar in self.load.client.liars or None
 
-    async def _led_by_another(self, liar: str) -> dict[str, Any] | None:
+    async def _led_by_another(self, liar: str) -> ClusterStatus | None:
         status = await self.cluster.status()
-        return status if status["primary"] not in (None, liar) else None
+        return status if status.primary not in (None, liar) else None
 
 
 async def run(cluster: DemoCluster) -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Taking backups from replicas that are not trusted: what `dwcp backup` and `recover` share."""
+"""Downloads backups from untrusted replicas and verifies them, for `dwcp backup` and `recover`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ from dwcp.epochs import RecordChain
 from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import BackupDamagedError, Permit
+from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, Member, Origin
+from dwcp.wire.status import StatusView
 
 if TYPE_CHECKING:
     from dwcp_replica.store.backup import Importer
@@ -39,10 +41,6 @@ class NotTakenError(Exception):
     """A member sent no backup, or an invalid one."""
 
 
-class _Progress(msgspec.Struct, rename="camel"):
-    applied_index: int
-
-
 @dataclass(frozen=True, slots=True)
 class VerifiedBackup:
     """A backup that was checked."""
@@ -52,7 +50,7 @@ class VerifiedBackup:
 
 
 def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
-    """A permit that is good for a quarter of an hour."""
+    """A permit that is valid for 15 minutes."""
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
     sig = admin.sign(unsigned.signing_bytes(genesis.hash()))
     return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
@@ -146,14 +144,8 @@ async def members_of(
         try:
             async with http.get(url, ssl=trust(member), timeout=_SHORT) as response:
                 body = await read_body(response, PIECE_BYTES)
-            return member, msgspec.json.decode(body, type=_Progress).applied_index
-        except (
-            aiohttp.ClientError,
-            ssl.SSLError,
-            TimeoutError,
-            msgspec.DecodeError,
-            RecursionError,
-        ):
+            return member, json_decoder_of(StatusView)(body).applied_index
+        except (aiohttp.ClientError, ssl.SSLError, TimeoutError, msgspec.DecodeError):
             return member, -1
 
     async with as_answered(map(ask, record.members)) as answers:

@@ -153,19 +153,19 @@ def _change_members(
     """Remove these members, and change the number of members by the given difference."""
     from dwcp_operator.local import control, manifest_edits
 
-    tree = run(data_dir, lambda layout: asyncio.run(control.look(layout)))
-    _check_names(tree, names)
-    available = next(c for c in tree["conditions"] if c["type"] == "Available")
-    if available["status"] != "True":
-        _fail(f"the members cannot agree on a change: {available['message']}", EXIT_REFUSED)
-    count = len(tree["members"]) + difference
+    status = run(data_dir, lambda layout: asyncio.run(control.look(layout)))
+    _check_names(status, names)
+    available = next(c for c in status.conditions if c.type == "Available")
+    if available.status != "True":
+        _fail(f"the members cannot agree on a change: {available.message}", EXIT_REFUSED)
+    count = len(status.members) + difference
     _print_epoch(change(data_dir, manifest_edits.remove_members(names, count), timeout_s))
 
 
-def _check_names(tree: dict[str, Any], names: tuple[str, ...]) -> None:
-    members = [member["name"] for member in tree["members"]]
+def _check_names(status: ClusterStatus, names: tuple[str, ...]) -> None:
+    members = [member.name for member in status.members]
     if unknown := [name for name in names if name not in members]:
-        where = f"epoch {tree['epoch']}: its members are {', '.join(members)}"
+        where = f"epoch {status.epoch}: its members are {', '.join(members)}"
         _fail(f"{unknown[0]} is not a member of {where}", EXIT_REFUSED)
 
 

@@ -18,11 +18,10 @@ from dwcp_operator.cluster.actions import (
     refuse,
     view_of,
 )
+from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import open_layout
 from dwcp_operator.local.manifest_edits import edit
-from dwcp_operator.local.member_processes import MemberProcesses
-from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.resource.manifest import ManifestError
 
 
@@ -31,12 +30,10 @@ class LocalActions:
 
     def __init__(self, data_dir: Path) -> None:
         try:
-            self._layout, file, _ = open_layout(data_dir)
+            self._layout = open_layout(data_dir)[0]
+            self._platform = read_only_platform(self._layout)
         except (LocalError, ManifestError) as error:
             refuse(str(error))
-        processes = MemberProcesses(self._layout, lambda _: None)
-        processes.adopt(member.name for member in file.members)
-        self._platform = LocalPlatform(self._layout, processes, lambda _: None)
         self._backups = self._layout.root / "backups"
 
     async def offers(self) -> list[Offer]:

@@ -53,22 +53,29 @@ Emit = Callable[[str], None]
 # --- status ----------------------------------------------------------------------------------
 
 
-async def look(layout: Layout) -> dict[str, Any]:
-    """Look at the cluster now, with fresh nonces, and without a supervisor; see status_tree.
-
-    Raises LocalError.
-    """
-    file = open_layout(layout.root)[1]
-    processes = MemberProcesses(layout, lambda _: None)
-    processes.adopt(member.name for member in file.members)
-    platform = LocalPlatform(layout, processes, lambda _: None)
+async def look(layout: Layout) -> ClusterStatus:
+    """Ask the members for the cluster's status. This needs no supervisor. Raises LocalError."""
     async with aiohttp.ClientSession() as http:
-        status = await Reconciler(platform, http, OperatorMetrics()).look()
+        status = await Reconciler(read_only_platform(layout), http, OperatorMetrics()).look()
     assert status is not None, "the directory was opened"
+    return status
+
+
+def read_only_platform(layout: Layout) -> LocalPlatform:
+    """A platform for observing the processes that run now. Raises LocalError, ManifestError."""
+    processes = MemberProcesses(layout, lambda _: None)
+    processes.adopt(member.name for member in open_layout(layout.root)[1].members)
+    return LocalPlatform(layout, processes, lambda _: None)
+
+
+def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
+    """The status as `dwcp status -o json` prints it, with the members' process ids."""
+    found = find_members(layout, (member.name for member in status.members))
+    pids = {name: int(process.pid) for name, process in found.items()}
     supervised = find_supervisor(read_supervisor(layout)) is not None
     if not supervised:
         status = _without_supervisor(status, layout)
-    return status_tree(file, status, processes.pids(), supervised=supervised)
+    return status_tree(open_layout(layout.root)[1], status, pids, supervised=supervised)
 
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
@@ -82,15 +89,6 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
         c.model_copy(update=idle) if c.type == "Progressing" else c for c in status.conditions
     )
     return status.model_copy(update={"conditions": conditions})
-
-
-def members_tree(layout: Layout, status: ClusterStatus) -> list[dict[str, Any]]:
-    """The members with their process ids, as `dwcp status` shows them."""
-    file = open_layout(layout.root)[1]
-    found = find_members(layout, (member.name for member in status.members))
-    pids = {name: int(process.pid) for name, process in found.items()}
-    members: list[dict[str, Any]] = status_tree(file, status, pids)["members"]
-    return members
 
 
 # --- epochs ----------------------------------------------------------------------------------
@@ -118,7 +116,7 @@ def wait_for_record(
 
 
 def export_client(layout: Layout, name: str, directory: Path) -> None:
-    """Copy what a program names with `--data`: the client's key, the genesis, the epochs.
+    """Copy the files that a client needs: its key, the genesis and the epoch records.
 
     Raises RefusedChangeError, OSError.
     """
@@ -225,7 +223,7 @@ def wait_available(
     timeout_s: float,
     emit: Emit = lambda _: None,
 ) -> ClusterStatus:
-    """Wait until the supervisor says Available; else stop it. Raises StartFailedError."""
+    """Wait until the cluster is available, or else stop it. Raises StartFailedError."""
     deadline = time.monotonic() + timeout_s
     report_at = time.monotonic() + PROGRESS_S
     while time.monotonic() < deadline:
@@ -281,7 +279,7 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
 
 
 def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> ClusterStatus:
-    """Wait until a running cluster is as this generation of its manifest asks.
+    """Wait until a running cluster matches this generation of its manifest.
 
     `emit` gets a line with the time left for each new step, and every few seconds. Raises
     StartFailedError after `timeout_s`, or when the supervisor ends.
@@ -332,7 +330,7 @@ def _goes_on(layout: Layout, timeout_s: float) -> str:
 def down(layout: Layout) -> list[str]:
     """Stop the supervisor and the members, by process id; keeps all data.
 
-    Returns what was stopped, one sentence each; bounded by 10 s.
+    Takes at most 10 s. Returns one sentence for each process that was stopped.
     """
     _, cluster, _ = open_layout(layout.root)
     deadline = time.monotonic() + DOWN_S_MAX
@@ -343,7 +341,7 @@ def down(layout: Layout) -> list[str]:
     supervisor = find_supervisor(read_supervisor(layout))
     if supervisor is not None:
         terminate(supervisor)
-        # The supervisor stops its members in STOP_S_MAX and then kills them: leave it the time.
+        # The supervisor stops its members in STOP_S_MAX and then kills them, so wait that long.
         ended = wait_gone([supervisor], min(deadline, time.monotonic() + STOP_S_MAX + 1.0))
         if not ended:
             kill(supervisor)

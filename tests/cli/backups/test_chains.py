@@ -247,7 +247,7 @@ async def test_members_that_send_forged_or_old_data_are_passed_over(
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path.endswith("/status"):
-            return web.json_response({"appliedIndex": claims.pop()})
+            return web.json_response({"name": "demo-0", "appliedIndex": claims.pop()})
         if request.path.endswith("/backup"):
             return web.Response(body=answers.pop(0))
         return web.Response(body=msgspec.msgpack.encode(Records(())))
