@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 import aiohttp
 import click
@@ -35,14 +35,12 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
+from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
 from dwcp_cli.progress import progress
 
-EXIT_BROKEN: Final = 1
-EXIT_NO_CLUSTER: Final = 3
-EXIT_NO_ANSWER: Final = 4
 ASK_S_MAX: Final = 5.0
 AGAIN_S: Final = 0.3
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -124,9 +122,9 @@ def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
         try:
             shown = msgspec.json.decode(file.read_bytes(), type=Anchor)
         except msgspec.DecodeError as error:
-            _fail(EXIT_BROKEN, f"{file} is not an anchor: {error}")
+            fail(EXIT_REFUSED, f"{file} is not an anchor: {error}")
         if (fault := chain.anchor_fault(shown)) is not None:
-            _fail(EXIT_BROKEN, fault)
+            fail(EXIT_REFUSED, fault)
     else:
         click.echo(f"warning: {STOLEN_KEYS}", err=True)
     rows = [_row(record) for record in chain.records]
@@ -170,7 +168,7 @@ def _ordered(data_dir: Path, timeout_s: float, change: Change, fits: Fits) -> Ep
     ):
         record = asyncio.run(order_epoch(genesis, signer, timeout_s, change, fits, known, trust))
     if record is None:
-        _fail(EXIT_NO_ANSWER, f"no epoch began within {timeout_s:g} s: check `dwcp status`")
+        fail(EXIT_NO_ANSWER, f"no epoch began within {timeout_s:g} s: check `dwcp status`")
     return record
 
 
@@ -215,10 +213,8 @@ async def newest_chain(genesis: EpochRecord, data_dir: Path) -> RecordChain:
 
 def _trust(data_dir: Path) -> Trust:
     """How to verify members' certificates: with the directory's authority, or the records."""
-    try:
+    with exit_on(EXIT_NO_CLUSTER, BadCluster):
         return trust_in(data_dir)
-    except BadCluster as error:
-        _fail(EXIT_NO_CLUSTER, str(error))
 
 
 def known_of(data_dir: Path) -> tuple[CertifiedRecord, ...]:
@@ -263,7 +259,7 @@ async def follow(
                 if _is_quorum(chain.current, answered):
                     break
         if not answered:
-            _fail(EXIT_NO_ANSWER, "no member answers: is the cluster up?")
+            fail(EXIT_NO_ANSWER, "no member answers: is the cluster up?")
     return chain
 
 
@@ -312,22 +308,15 @@ def signed_genesis(data_dir: Path) -> SignedGenesis:
     try:
         signed = _decode_genesis((data_dir / "genesis.msgpack").read_bytes())
     except OSError:
-        _fail(EXIT_NO_CLUSTER, f"no cluster in {data_dir}: name its directory with --data")
+        fail(EXIT_NO_CLUSTER, f"no cluster in {data_dir}: name its directory with --data")
     except msgspec.DecodeError as error:
-        _fail(EXIT_NO_CLUSTER, f"the genesis in {data_dir} cannot be read: {error}")
+        fail(EXIT_NO_CLUSTER, f"the genesis in {data_dir} cannot be read: {error}")
     if (problem := check_genesis(signed, Ed25519Verifier())) is not None:
-        _fail(EXIT_BROKEN, problem)
+        fail(EXIT_REFUSED, problem)
     return signed
 
 
 def admin_key(data_dir: Path) -> Ed25519Signer:
     """Load the admin key from a cluster's directory. Exits if there is none."""
-    try:
+    with exit_on(EXIT_NO_CLUSTER, KeyFileError):
         return Ed25519Signer.load(data_dir / "admin.key")
-    except KeyFileError as error:
-        _fail(EXIT_NO_CLUSTER, str(error))
-
-
-def _fail(code: int, message: str) -> NoReturn:
-    click.echo(f"error: {message}", err=True)
-    raise SystemExit(code)

@@ -7,12 +7,10 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NoReturn
+from typing import Final
 
 import click
 import msgspec
@@ -24,12 +22,11 @@ from dwcp_cli.backups import encryption
 from dwcp_cli.backups.catalog import Catalog, time_text
 from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.storage import open_storage
+from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
-EXIT_BROKEN: Final = 1
-EXIT_NO_ANSWER: Final = 4
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
 _data = data_option(help="The local cluster's directory, or a client's mounted Secret.")
@@ -76,7 +73,7 @@ def backup() -> None:
 @click.argument("file", type=_FILE)
 def keygen(file: Path) -> None:
     """Write a new encryption key to FILE."""
-    with _reporting():
+    with exit_on(EXIT_REFUSED, BackupError, OSError):
         encryption.write_key(file)
     click.echo(f"wrote {file}. Keep a copy in a safe place: you cannot restore without it")
 
@@ -143,7 +140,7 @@ def create(
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     policy = Policy(incremental, keep, keep_days)
-    with _reporting():
+    with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
     while True:
         code = 0
@@ -152,9 +149,9 @@ def create(
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series)
                 row = attempt.run(policy, timeout_s)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            code = EXIT_BROKEN if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
+            code = EXIT_REFUSED if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
             row = {"error": str(error)[:3000]}
-            click.echo(f"error: {error}", err=True)
+            click.echo(f"Error: {error}", err=True)
         else:
             _show(row, output)
         if result is not None:
@@ -169,7 +166,7 @@ def create(
 @OUTPUT
 def list_(location: str, output: str) -> None:
     """List the backups in LOCATION, without checking them."""
-    with _reporting():
+    with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), None)
         chains = catalog.chains()
     for chain in chains:
@@ -209,7 +206,7 @@ def verify(
 
     genesis = genesis or genesis_of(data_dir).hash()
     problems, newest_s = [], 0.0
-    with _reporting():
+    with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog, chains, _ = Catalog.find(source, encryption.read_key(key_file))
         for chain in chains:
             try:
@@ -222,7 +219,7 @@ def verify(
     if max_age_s is not None and time.time() - newest_s > max_age_s:
         problems.append(f"no good backup was written in the last {max_age_s:.0f} s")
     if problems:
-        _fail(EXIT_BROKEN, "\nerror: ".join(problems))
+        fail(EXIT_REFUSED, "\nError: ".join(problems))
 
 
 @backup.command()
@@ -247,8 +244,8 @@ def export(
 
     genesis = genesis or genesis_of(data_dir).hash()
     if file.exists():
-        _fail(EXIT_BROKEN, f"{file} exists: name a new file with --to")
-    with _reporting():
+        fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
+    with exit_on(EXIT_REFUSED, BackupError, OSError):
         verified = assemble(source, encryption.read_key(key_file), genesis, at, file)
     _show(verified.row(str(file), file.stat().st_size), output)
 
@@ -274,7 +271,7 @@ def serve(
     host, _, port = listen.rpartition(":")
     if not port.isdecimal():
         raise click.UsageError(f"--listen {listen} is not HOST:PORT")
-    with _reporting(), TemporaryDirectory() as scratch:
+    with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
         file = Path(scratch) / "backup"
         origin = assemble(source, encryption.read_key(key_file), genesis, at, file).origin
 
@@ -296,21 +293,8 @@ def serve(
         web.run_app(app, host=host, port=int(port), sock=second, print=None, access_log=None)
 
 
-@contextmanager
-def _reporting() -> Iterator[None]:
-    try:
-        yield
-    except (BackupError, OSError) as error:
-        _fail(EXIT_BROKEN, str(error))
-
-
 def _show(row: dict[str, object], output: str) -> None:
     if output != "table":
         click.echo(serialize(row, output))
         return
     click.echo("  ".join(f"{key} {value}" for key, value in row.items()))
-
-
-def _fail(code: int, message: str) -> NoReturn:
-    click.echo(f"error: {message}", err=True)
-    raise SystemExit(code)

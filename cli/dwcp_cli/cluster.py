@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp.wire.modes import describe_network
+from dwcp_cli.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, Lock
     from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 
-EXIT_REFUSED: Final = 1
-EXIT_BAD_MANIFEST: Final = 2
-EXIT_NO_CLUSTER: Final = 3
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
 _WATCH_INTERVAL_S: Final = 1.0
 _COLUMNS: Final = (
@@ -76,11 +74,6 @@ class _PortOrOff(click.ParamType[int | None]):
 
 
 _data_option = data_option(type=click.Path(path_type=Path))
-
-
-def _fail(message: str, code: int) -> NoReturn:
-    click.echo(f"Error: {message}", err=True)
-    raise click.exceptions.Exit(code)
 
 
 # --- up --------------------------------------------------------------------------------------
@@ -142,7 +135,7 @@ def up(
         layout, lock = _prepare(file, data_dir)
     except AlreadyRunningError as running:
         if file is None:
-            _fail(str(running), EXIT_REFUSED)
+            fail(EXIT_REFUSED, running)
         _change(file, data_dir, timeout_s)
         return
     if detach:
@@ -160,7 +153,7 @@ def up(
             )
         )
     except LocalError as error:
-        _fail(str(error), EXIT_REFUSED)
+        fail(EXIT_REFUSED, error)
     finally:
         lock.release()
 
@@ -176,7 +169,7 @@ def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
     except AlreadyRunningError:
         raise
     except (LocalError, NoFreePortsError) as error:
-        _fail(str(error), EXIT_REFUSED)
+        fail(EXIT_REFUSED, error)
 
 
 def _change(file: Path, data_dir: Path, timeout_s: float) -> None:
@@ -186,12 +179,10 @@ def _change(file: Path, data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local.layout import Layout, apply
 
     layout = Layout(data_dir.absolute())
-    try:
+    with exit_on(EXIT_REFUSED, LocalError):
         generation = apply(layout, _manifest(file, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
             status = follow(layout, generation, timeout_s, _event)
-    except LocalError as error:
-        _fail(str(error), EXIT_REFUSED)
     show(status.manifest(), f"The cluster runs as {file} asks. {status.mode_reason}.")
 
 
@@ -203,9 +194,9 @@ def _manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
     try:
         return load_manifest(file) if file is not None else open_layout(data_dir)[2]
     except ManifestError as error:
-        _fail(str(error), EXIT_BAD_MANIFEST)
+        fail(EXIT_BAD_INPUT, error)
     except LocalError as error:
-        _fail(str(error), EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, error)
 
 
 def _detach(
@@ -226,7 +217,7 @@ def _detach(
     try:
         status = wait_available(layout, supervisor, timeout_s, partial(click.echo, err=True))
     except LocalError as error:
-        _fail(str(error), EXIT_REFUSED)
+        fail(EXIT_REFUSED, error)
     except KeyboardInterrupt:
         with uninterrupted():
             click.echo("\nStopping the members. The data stays.", err=True)
@@ -296,10 +287,8 @@ def _open(data_dir: Path) -> Layout:
     from dwcp_operator.local.layout import open_layout
     from dwcp_operator.resource.manifest import ManifestError
 
-    try:
+    with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
         return open_layout(data_dir)[0]
-    except (LocalError, ManifestError) as error:
-        _fail(str(error), EXIT_NO_CLUSTER)
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -394,10 +383,8 @@ def _local_tree(data_dir: Path) -> dict[str, Any]:
     from dwcp_operator.local.errors import LocalError
 
     layout = _open(data_dir)
-    try:
+    with exit_on(EXIT_REFUSED, LocalError):
         return printable(layout, asyncio.run(look(layout)))
-    except LocalError as error:
-        _fail(str(error), EXIT_REFUSED)
 
 
 def _seen_by_supervisor(data_dir: Path) -> dict[str, Any] | None:
@@ -430,16 +417,16 @@ def _remote_tree(cluster: str, namespace: str) -> dict[str, Any]:
         api = client.CustomObjectsApi(client.ApiClient(_kubernetes_configuration()))
         found: Any = api.get_namespaced_custom_object(GROUP, VERSION, namespace, PLURAL, cluster)
     except config.ConfigException as error:
-        _fail(f"no Kubernetes configuration ({error}): set KUBECONFIG", EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, f"no Kubernetes configuration ({error}): set KUBECONFIG")
     except client.ApiException as error:
         if error.status == 404:
-            _fail(
-                f"no {KIND} {cluster} in namespace {namespace}: see `kubectl get dwcp -A`",
+            fail(
                 EXIT_NO_CLUSTER,
+                f"no {KIND} {cluster} in namespace {namespace}: see `kubectl get dwcp -A`",
             )
-        _fail(f"Kubernetes answered {error.status} {error.reason}", EXIT_REFUSED)
+        fail(EXIT_REFUSED, f"Kubernetes answered {error.status} {error.reason}")
     except urllib3.exceptions.HTTPError as error:
-        _fail(f"Kubernetes does not answer: {error}; is KUBECONFIG right?", EXIT_REFUSED)
+        fail(EXIT_REFUSED, f"Kubernetes does not answer: {error}; is KUBECONFIG right?")
     said = found.get("status", {})
     members = [{"pid": None, "appliedIndex": None, **m} for m in said.get("members", [])]
     return {

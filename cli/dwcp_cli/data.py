@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -17,13 +17,11 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp.results import DeleteResult, Header, PutResult, RangeResult
 from dwcp.wire.operations import KeyValue
+from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
-EXIT_REFUSED: Final = 1
-EXIT_NO_CLUSTER: Final = 3
-EXIT_NO_ANSWER: Final = 4
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 4 no answer, nothing was "
@@ -186,18 +184,13 @@ def with_client(
     try:
         return asyncio.run(session())
     except errors.BadCluster as error:
-        _exit(EXIT_NO_CLUSTER, error)
+        fail(EXIT_NO_CLUSTER, error)
     except errors.TimedOut as error:
-        _exit(EXIT_NO_ANSWER, error)
+        fail(EXIT_NO_ANSWER, error)
     except (errors.Indeterminate, errors.BrokenAnswer) as error:
-        _exit(EXIT_INDETERMINATE, error)
+        fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
-        _exit(EXIT_REFUSED, error)
-
-
-def _exit(code: int, error: errors.DWCPError) -> NoReturn:
-    click.echo(f"Error: {error}", err=True)
-    raise SystemExit(code)
+        fail(EXIT_REFUSED, error)
 
 
 def print_pairs(pairs: tuple[KeyValue, ...]) -> None:

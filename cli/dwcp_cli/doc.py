@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 import msgspec
@@ -22,7 +22,7 @@ from dwcp.directory import read_directory
 from dwcp.documents.doc import Doc
 from dwcp.documents.file import DocumentFileBusy, DocumentFileError
 from dwcp.wire.gossip import sign_read_token
-from dwcp_cli.data import EXIT_NO_CLUSTER, EXIT_REFUSED
+from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import JSON_RESULT, RESULT, show
@@ -243,10 +243,8 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
     Without NAME: /dwcp/v1/docs/conflicts.
     """
     del timeout_s, via
-    try:
+    with exit_on(EXIT_NO_CLUSTER, errors.BadCluster):
         found = read_directory(data_dir)
-    except errors.BadCluster as error:
-        _end(EXIT_NO_CLUSTER, str(error))
     expires_ms = (int(time.time()) + TOKEN_S) * 1000
     made = sign_read_token(found.genesis.record.hash(), name, expires_ms, found.key)
     show(
@@ -262,7 +260,7 @@ async def _until_safe(found: Doc, timeout_s: float) -> None:
             await found.safe(int(timeout_s * 1000))
     except errors.TimedOut as error:
         show({"status": "local"}, "local")
-        _end(EXIT_LOCAL, str(error))
+        fail(EXIT_LOCAL, error)
     show({"status": found.status}, found.status)
 
 
@@ -382,13 +380,8 @@ def _with_client(
     try:
         asyncio.run(main())
     except errors.BadCluster as error:
-        _end(EXIT_NO_CLUSTER, str(error))
+        fail(EXIT_NO_CLUSTER, error)
     except (errors.DWCPError, DocumentFileError, LookupError) as error:
-        _end(EXIT_REFUSED, str(error))
+        fail(EXIT_REFUSED, error)
     except (BadEdit, BadValue, Refused, OutboxFull) as error:
-        _end(EXIT_REFUSED, str(error))
-
-
-def _end(code: int, message: str) -> NoReturn:
-    click.echo(message, err=True)
-    sys.exit(code)
+        fail(EXIT_REFUSED, error)

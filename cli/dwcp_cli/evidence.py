@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import sys
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import click
 import msgspec
@@ -24,11 +23,10 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.peer import Evidence
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
+from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.output import OUTPUT, serialize
 
-EXIT_PROVES_NOTHING: Final = 1
-EXIT_NO_CLUSTER: Final = 3
 ASK_S_MAX: Final = 5.0
 FORMAT: Final = "dwcp-evidence-1"
 
@@ -79,10 +77,10 @@ def verify(
     for member, encoded in shown:
         proof = _judge(chain, encoded)
         if proof is None or proof["member"] != member:
-            _fail(f"a proof in {file} does not convict {member}: do not act on it", 1)
+            fail(EXIT_REFUSED, f"a proof in {file} does not convict {member}: do not act on it")
         proofs.append(proof)
     if not proofs:
-        _fail(f"{file} holds no proof", EXIT_PROVES_NOTHING)
+        fail(EXIT_REFUSED, f"{file} holds no proof")
     _check_anchor(chain, anchor, max(proof["epoch"] for proof in proofs))
     _show(proofs, output)
 
@@ -95,19 +93,19 @@ def _read(file: Path) -> tuple[list[tuple[object, object]], tuple[CertifiedRecor
         encoded = base64.b64decode(told["records"], validate=True) if "records" in told else None
         return shown, () if encoded is None else read_records(encoded)
     except (ValueError, KeyError, TypeError, msgspec.DecodeError):
-        _fail(f"{file} is not a file that `dwcp evidence --export` wrote", EXIT_PROVES_NOTHING)
+        fail(EXIT_REFUSED, f"{file} is not a file that `dwcp evidence --export` wrote")
 
 
 def _stored_records(data_dir: Path) -> tuple[CertifiedRecord, ...]:
     try:
         return stored_records(data_dir)
     except msgspec.DecodeError as error:
-        _fail(f"{data_dir / EPOCHS_FILE} holds no epoch records: {error}", EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, f"{data_dir / EPOCHS_FILE} holds no epoch records: {error}")
 
 
 def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], where: str) -> None:
     if (fault := chain.extend(records)) is not None:
-        _fail(f"the epoch records in {where} are not valid: {fault}", EXIT_PROVES_NOTHING)
+        fail(EXIT_REFUSED, f"the epoch records in {where} are not valid: {fault}")
 
 
 def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:
@@ -119,9 +117,9 @@ def _check_anchor(chain: RecordChain, file: Path | None, epoch: int) -> None:
     try:
         anchor = msgspec.json.decode(file.read_bytes(), type=Anchor)
     except msgspec.DecodeError as error:
-        _fail(f"{file} is not an anchor: {error}", EXIT_PROVES_NOTHING)
+        fail(EXIT_REFUSED, f"{file} is not an anchor: {error}")
     if (fault := chain.anchor_fault(anchor)) is not None:
-        _fail(fault, EXIT_PROVES_NOTHING)
+        fail(EXIT_REFUSED, fault)
 
 
 def _show(proofs: list[dict[str, Any]], output: str) -> None:
@@ -142,9 +140,9 @@ def _genesis(path: Path) -> EpochRecord:
     try:
         signed: SignedGenesis = _decode_genesis(path.read_bytes())
     except FileNotFoundError:
-        _fail(f"no genesis at {path}: name the cluster's directory with --data", EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, f"no genesis at {path}: name the cluster's directory with --data")
     except msgspec.DecodeError as error:
-        _fail(f"{path} is not a genesis record: {error}", EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, f"{path} is not a genesis record: {error}")
     return signed.record
 
 
@@ -212,8 +210,3 @@ async def _collect(chain: RecordChain) -> list[object]:
             chain.extend(records)
         shown = await asyncio.gather(*(ask(session, m) for m in chain.current.members))
     return [proof for proofs in shown for proof in proofs]
-
-
-def _fail(message: str, code: int) -> NoReturn:
-    click.echo(f"Error: {message}", err=True)
-    sys.exit(code)

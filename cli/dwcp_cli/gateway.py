@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
+from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, fail
 from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, show
 
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from dwcp.wire.chain import Evidence
     from dwcp.wire.records import EpochRecord
 
-EXIT_NO_CLUSTER: Final = 3
 EXIT_ADDRESS: Final = 4
 EXIT_USERS: Final = 5
 
@@ -190,11 +190,9 @@ def _run(options: Options) -> None:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             runner.run(_serve(options))
     except errors.BadCluster as error:
-        click.echo(f"Error: {error}", err=True)
-        sys.exit(EXIT_NO_CLUSTER)
+        fail(EXIT_NO_CLUSTER, error)
     except BadUsersError as error:
-        click.echo(f"Error: {options.users}: {error}", err=True)
-        sys.exit(EXIT_USERS)
+        fail(EXIT_USERS, f"{options.users}: {error}")
     except OSError as error:
         _cannot_listen(options, error)
 
@@ -202,8 +200,7 @@ def _run(options: Options) -> None:
 def _cannot_listen(options: Options, error: OSError) -> NoReturn:
     asked = [address for address in (options.listen, options.probes) if address is not None]
     where = " or ".join(f"{host}:{port}" for host, port in asked)
-    click.echo(f"Error: can't listen on {where}: {error.strerror}", err=True)
-    sys.exit(EXIT_ADDRESS)
+    fail(EXIT_ADDRESS, f"can't listen on {where}: {error.strerror}")
 
 
 def tls_files(

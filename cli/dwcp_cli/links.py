@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import aiohttp
 import click
@@ -20,10 +20,10 @@ from dwcp.fetch_status import NoReportError, ask
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_cli.admin import genesis_of, newest_chain
+from dwcp_cli.exit_codes import EXIT_NO_ANSWER, fail
 from dwcp_cli.options import data_option
 from dwcp_cli.output import OUTPUT, serialize
 
-EXIT_NO_ANSWER: Final = 4
 ASK_S_MAX: Final = 5.0
 
 
@@ -37,7 +37,7 @@ def links(data_dir: Path, output: str) -> None:
     """
     record, said = asyncio.run(_ask_all(data_dir))
     if not said:
-        _fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
+        fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
     if output != "table":
         click.echo(serialize(tree(record, said), output))
         return
@@ -181,8 +181,3 @@ async def _ask_all(data_dir: Path) -> tuple[EpochRecord, dict[str, StatusView]]:
                     status = await answer
                     said[status.name] = status
     return chain.current, said
-
-
-def _fail(code: int, sentence: str) -> NoReturn:
-    click.echo(f"Error: {sentence}", err=True)
-    raise click.exceptions.Exit(code)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from dwcp_cli.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, say, show
@@ -22,9 +23,6 @@ if TYPE_CHECKING:
     from dwcp_operator.resource.cluster import ClusterStatus
 
 Result = TypeVar("Result")
-EXIT_REFUSED: Final = 1
-EXIT_BAD_MANIFEST: Final = 2
-EXIT_NO_CLUSTER: Final = 3
 
 DATA: Final = data_option()
 TIMEOUT: Final = click.option(
@@ -106,10 +104,8 @@ def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: fl
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     if file is not None:
-        try:
+        with exit_on(EXIT_BAD_INPUT, ManifestError):
             wanted = load_manifest(file).spec.replicas
-        except ManifestError as error:
-            _fail(str(error), EXIT_BAD_MANIFEST)
         if replicas not in (None, wanted):
             raise click.UsageError(f"{file} says {wanted} replicas, and --replicas {replicas}")
         replicas = wanted
@@ -157,7 +153,7 @@ def _change_members(
     _check_names(status, names)
     available = next(c for c in status.conditions if c.type == "Available")
     if available.status != "True":
-        _fail(f"the members cannot agree on a change: {available.message}", EXIT_REFUSED)
+        fail(EXIT_REFUSED, f"the members cannot agree on a change: {available.message}")
     count = len(status.members) + difference
     _print_epoch(change(data_dir, manifest_edits.remove_members(names, count), timeout_s))
 
@@ -166,7 +162,7 @@ def _check_names(status: ClusterStatus, names: tuple[str, ...]) -> None:
     members = [member.name for member in status.members]
     if unknown := [name for name in names if name not in members]:
         where = f"epoch {status.epoch}: its members are {', '.join(members)}"
-        _fail(f"{unknown[0]} is not a member of {where}", EXIT_REFUSED)
+        fail(EXIT_REFUSED, f"{unknown[0]} is not a member of {where}")
 
 
 def _print_epoch(status: ClusterStatus) -> None:
@@ -184,17 +180,8 @@ def run(data_dir: Path, work: Callable[[Layout], Result]) -> Result:
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
 
-    try:
+    with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
         layout = open_layout(data_dir)[0]
-    except (LocalError, ManifestError) as error:
-        _fail(str(error), EXIT_NO_CLUSTER)
-    try:
-        with if_interrupted(CHANGE_CONTINUES):
-            return work(layout)
-    except (LocalError, NoFreePortsError, KeyFileError) as error:
-        _fail(str(error), EXIT_REFUSED)
-
-
-def _fail(message: str, code: int) -> NoReturn:
-    click.echo(f"Error: {message}", err=True)
-    raise click.exceptions.Exit(code)
+    refusals = (LocalError, NoFreePortsError, KeyFileError)
+    with exit_on(EXIT_REFUSED, *refusals), if_interrupted(CHANGE_CONTINUES):
+        return work(layout)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import click
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp_cli.exit_codes import EXIT_BAD_INPUT, fail
 from dwcp_cli.output import OUTPUT, serialize
 
 if TYPE_CHECKING:
     from dwcp_replica.core.modes.predict import Prediction
 
-EXIT_BAD_SITES: Final = 2
 Milliseconds = Annotated[float, Meta(ge=0, le=3_600_000)]
 Site = Annotated[str, Meta(min_length=1, max_length=63)]
 
@@ -57,7 +56,7 @@ def predict(file: Path, output: str, *, measure: bool) -> None:
     """
     sites = _load(file)
     if measure and sites.client is None:
-        _fail(f"{file}: latency is measured at a client: write client: and its site")
+        fail(EXIT_BAD_INPUT, f"{file}: latency is measured at a client: write client: and its site")
     found = _predictions(file, sites)
     rows = [_row(sites, p, _measured(sites, p) if measure else None) for p in found]
     if output != "table":
@@ -99,9 +98,12 @@ def _load(file: Path) -> Sites:
     try:
         return msgspec.yaml.decode(file.read_bytes(), type=Sites)
     except OSError as error:
-        _fail(f"{file}: {error.strerror}: name a file of sites, such as examples/sites.yaml")
+        fail(
+            EXIT_BAD_INPUT,
+            f"{file}: {error.strerror}: name a file of sites, such as examples/sites.yaml",
+        )
     except msgspec.DecodeError as error:
-        _fail(f"{file}: {error}: see examples/sites.yaml")
+        fail(EXIT_BAD_INPUT, f"{file}: {error}: see examples/sites.yaml")
 
 
 def _predictions(file: Path, sites: Sites) -> list[Prediction]:
@@ -111,7 +113,7 @@ def _predictions(file: Path, sites: Sites) -> list[Prediction]:
     members = sites.members
     if sites.trust == "Byzantine" and (len(members) < 4 or (len(members) - 1) % 3):
         low = max(4, (len(members) - 1) // 3 * 3 + 1)
-        _fail(f"{file}: {len(members)} members are not 3f+1: use {low} or {low + 3}")
+        fail(EXIT_BAD_INPUT, f"{file}: {len(members)} members are not 3f+1: use {low} or {low + 3}")
     try:
         matrix = [
             [0.0 if i == j else sites.delay_ms(a, b) for j, b in enumerate(members)]
@@ -120,7 +122,7 @@ def _predictions(file: Path, sites: Sites) -> list[Prediction]:
         client = sites.client
         client_ms = None if client is None else [sites.delay_ms(client, site) for site in members]
     except KeyError:
-        _fail(f"{file}: {_unknown_pair(sites)}: write it under one_way_ms")
+        fail(EXIT_BAD_INPUT, f"{file}: {_unknown_pair(sites)}: write it under one_way_ms")
     costs = Costs(sites.persist_ms, sites.handle_ms)
     protocols: tuple[Protocol, ...] = ("raft",) if sites.trust == "Crash" else ("pbft", "raft")
     return [
@@ -152,8 +154,3 @@ def _row(sites: Sites, prediction: Prediction, measured_ms: float | None) -> dic
         "answer_ms": None if prediction.answer_ms is None else round(prediction.answer_ms, 3),
         "measured_ms": measured_ms,
     }
-
-
-def _fail(sentence: str) -> NoReturn:
-    click.echo(f"dwcp: {sentence}", err=True)
-    sys.exit(EXIT_BAD_SITES)

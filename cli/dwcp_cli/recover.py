@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import aiohttp
 import click
@@ -27,13 +27,12 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
+from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
-EXIT_REFUSED: Final = 1
-EXIT_NO_ANSWER: Final = 4
 _KEYS: Final = ("admin.key", "client.key", "clients")
 _directory = click.Path(path_type=Path, file_okay=False)
 
@@ -80,14 +79,14 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
     """
     genesis, admin = genesis_of(data_dir), admin_key(data_dir)
     if new_dir.exists() and any(new_dir.iterdir()):
-        _fail(EXIT_REFUSED, f"{new_dir} is not empty: name a new directory with --to")
+        fail(EXIT_REFUSED, f"{new_dir} is not empty: name a new directory with --to")
     new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
         with progress("copying from the survivors"):
             left = asyncio.run(_survivors(genesis, known_of(data_dir), admin, new_dir))
     except fetch_backup.NotTakenError as error:
         new_dir.rmdir()
-        _fail(EXIT_NO_ANSWER, str(error))
+        fail(EXIT_NO_ANSWER, error)
     except KeyboardInterrupt:
         shutil.rmtree(new_dir)  # it was empty, and the next attempt needs it empty again
         raise
@@ -95,7 +94,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
     if lose_above != index:
         left.best.path.unlink()
         new_dir.rmdir()
-        _fail(
+        fail(
             EXIT_REFUSED,
             f"{left.loss()}. Nothing was changed. To accept that, run it again with "
             f"--lose-above {index}",
@@ -188,8 +187,3 @@ def _prepare(data_dir: Path, new_dir: Path, left: Left) -> None:
         }
     }
     (new_dir / "manifest.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
-
-
-def _fail(code: int, message: str) -> NoReturn:
-    click.echo(f"error: {message}", err=True)
-    raise SystemExit(code)

@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from dwcp_cli.gateway import EXIT_ADDRESS, EXIT_NO_CLUSTER, Address, tls_files
+from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, fail
+from dwcp_cli.gateway import EXIT_ADDRESS, Address, tls_files
 from dwcp_cli.interrupt import if_interrupted
 from dwcp_cli.options import data_option
 from dwcp_cli.output import RESULT, say, show
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from dwcp_cli.migrate.key_copy import Digest
     from dwcp_cli.migrate.stores import Store
 
-EXIT_REFUSED: Final = 1
 TIMEOUT_MS: Final = 7000
 PROGRESS_S: Final = 1.0
 PROGRESS_WITHOUT_TERMINAL_S: Final = 10.0
@@ -255,7 +255,7 @@ def compare(control: tuple[str, int]) -> None:
     line = "{keys:,} keys, SHA-256 {sha256}"
     show(found, "\n".join(line.format(**found[side]) for side in ("leader", "follower")))
     if not found["equal"]:
-        _fail(EXIT_REFUSED, "the stores differ: don't cut over")
+        fail(EXIT_REFUSED, "the stores differ: don't cut over")
     say("Both stores are equal.")
 
 
@@ -292,11 +292,11 @@ def _ask(control: tuple[str, int], method: str, path: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(answer.read())
     except (OSError, ValueError, http.client.HTTPException) as error:
         host, port = control
-        _fail(EXIT_ADDRESS, f"no proxy answers on {host}:{port} ({error}): see --control")
+        fail(EXIT_ADDRESS, f"no proxy answers on {host}:{port} ({error}): see --control")
     finally:
         connection.close()
     if answer.status != 200:
-        _fail(EXIT_REFUSED, found["error"])
+        fail(EXIT_REFUSED, found["error"])
     return found
 
 
@@ -358,7 +358,7 @@ async def _copy(sides: Sides) -> None:
 
 def _say_result(etcd: Digest, dwcp: Digest, leases: int) -> None:
     if not etcd.equals(dwcp):
-        _fail(
+        fail(
             EXIT_REFUSED,
             f"the sides differ: etcd has {etcd.keys:,} keys (SHA-256 {etcd.sha256}), DWCP "
             f"{dwcp.keys:,} ({dwcp.sha256}). Does somebody else write to DWCP? Run this again.",
@@ -421,13 +421,8 @@ def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
         ):
             runner.run(work)
     except errors.BadCluster as error:
-        _fail(EXIT_NO_CLUSTER, error)
+        fail(EXIT_NO_CLUSTER, error)
     except (MigrationError, errors.DWCPError) as error:
-        _fail(EXIT_REFUSED, error)
+        fail(EXIT_REFUSED, error)
     except OSError as error:
-        _fail(EXIT_ADDRESS, f"can't listen: {error.strerror or error}")
-
-
-def _fail(code: int, error: object) -> NoReturn:
-    click.echo(f"Error: {error}", err=True)
-    raise SystemExit(code)
+        fail(EXIT_ADDRESS, f"can't listen: {error.strerror or error}")

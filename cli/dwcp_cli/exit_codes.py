@@ -1,0 +1,30 @@
+"""How a command fails: one line on stderr, and an exit code that is the same for all commands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, NoReturn
+
+import click
+
+EXIT_REFUSED: Final = 1
+"""The cluster refused the request, or a verification failed."""
+EXIT_BAD_INPUT: Final = 2
+EXIT_NO_CLUSTER: Final = 3
+EXIT_NO_ANSWER: Final = 4
+
+
+def fail(code: int, message: object) -> NoReturn:
+    """Print the error and exit."""
+    click.echo(f"Error: {message}", err=True)
+    raise SystemExit(code)
+
+
+@contextmanager
+def exit_on(code: int, *kinds: type[Exception]) -> Iterator[None]:
+    """Fail with this exit code if the block raises one of these errors."""
+    try:
+        yield
+    except kinds as error:
+        fail(code, error)
