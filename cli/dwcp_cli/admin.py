@@ -37,7 +37,7 @@ from dwcp.wire.switch import AdminSwitch
 from dwcp_cli import clients, members
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import EXISTING_FILE, data_option, timeout_option
 from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
 from dwcp_cli.progress import progress
 
@@ -51,6 +51,7 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 _decode_records: Callable[[bytes], Records] = decoder_of(Records)
 
 _data = data_option()
+_timeout = timeout_option(30.0, "How long to wait for the next epoch.")
 
 
 @click.group()
@@ -70,7 +71,7 @@ for _command in (
 
 @admin.command()
 @_data
-@click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
+@_timeout
 @RESULT
 def refresh(data_dir: Path, timeout_s: float) -> None:
     """Start a new epoch with the same members and protocol."""
@@ -81,7 +82,7 @@ def refresh(data_dir: Path, timeout_s: float) -> None:
 @admin.command("force-mode")
 @click.argument("mode", type=click.Choice([*MODES, RELEASE], case_sensitive=False))
 @_data
-@click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=30.0)
+@_timeout
 @RESULT
 def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
     """Run Internet (PBFT) or Datacenter (Raft), and keep that mode until you release it."""
@@ -111,7 +112,7 @@ def anchor(data_dir: Path) -> None:
 
 @click.command("verify-chain")
 @_data
-@click.option("--anchor", "file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.option("--anchor", "file", type=EXISTING_FILE)
 @OUTPUT
 def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
     """Check every epoch record against the one before; no replica is trusted."""

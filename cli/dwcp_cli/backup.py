@@ -24,7 +24,7 @@ from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.storage import open_storage
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.fetch_backup import NotTakenError
-from dwcp_cli.options import data_option
+from dwcp_cli.options import data_option, timeout_option
 from dwcp_cli.output import OUTPUT, serialize
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
@@ -118,7 +118,7 @@ def keygen(file: Path) -> None:
 )
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
-@click.option("--timeout", "timeout_s", type=click.FloatRange(min=0.1), default=60.0)
+@timeout_option(60.0, "How long to keep trying.")
 @OUTPUT
 def create(
     data_dir: Path,

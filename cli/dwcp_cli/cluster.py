@@ -18,7 +18,7 @@ import click
 from dwcp.wire.modes import describe_network
 from dwcp_cli.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import KUBERNETES_OPTIONS, data_option
 from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
 
 if TYPE_CHECKING:
@@ -296,8 +296,7 @@ def _open(data_dir: Path) -> Layout:
 
 @click.command()
 @_data_option
-@click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data.")
-@click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace.")
+@KUBERNETES_OPTIONS
 @OUTPUT
 @click.option("-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C.")
 @click.pass_context

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
 from dwcp_cli.gateway import judge, tls_files
+from dwcp_cli.options import EXISTING_FILE, TLS_OPTIONS
 
 if TYPE_CHECKING:
     from aiohttp import web
-
-_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.command()
@@ -25,7 +24,10 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
     help="The Kubernetes API server.",
 )
 @click.option(
-    "--api-authority", type=_FILE, required=True, help="The API server's CA certificate, PEM."
+    "--api-authority",
+    type=EXISTING_FILE,
+    required=True,
+    help="The API server's CA certificate, PEM.",
 )
 @click.option(
     "--port",
@@ -34,8 +36,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
     show_default=True,
     help="The port to listen on. Without TLS, only localhost can connect.",
 )
-@click.option("--tls-certificate", type=_FILE, help="Speak TLS with this certificate, PEM.")
-@click.option("--tls-key", type=_FILE, help="The key of that certificate, PEM.")
+@TLS_OPTIONS
 def console(
     api_server: str,
     api_authority: Path,

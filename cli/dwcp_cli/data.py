@@ -19,7 +19,7 @@ from dwcp.results import DeleteResult, Header, PutResult, RangeResult
 from dwcp.wire.operations import KeyValue
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import if_interrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import data_option, stacked, timeout_option
 from dwcp_cli.output import OUTPUT, serialize
 
 EXIT_INDETERMINATE: Final = 5
@@ -60,26 +60,10 @@ def lease_text(lease_id: int) -> str:
     return f"{lease_id % 2**64:016x}"
 
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-
-
-def options(command: _Command) -> _Command:
-    """The options that all commands here share."""
-    for option in (
-        click.option(
-            "--timeout",
-            "timeout_s",
-            type=click.FloatRange(min=0.001),
-            default=15.0,
-            show_default=True,
-            metavar="SECONDS",
-            help="How long to wait for enough replies.",
-        ),
-        OUTPUT,
-        data_option(),
-    ):
-        command = option(command)
-    return command
+options: Final = stacked(
+    data_option(), OUTPUT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
+)
+"""The options of all commands for keys and leases."""
 
 
 @click.command(epilog=EXIT_HELP)

@@ -32,6 +32,7 @@ from dwcp import errors
 from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp_cli.cluster import DEFAULT_MANIFEST
+from dwcp_cli.options import EXISTING_FILE
 from dwcp_operator.local.control import look
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import last_lines
@@ -358,7 +359,7 @@ async def run(cluster: DemoCluster) -> list[tuple[str, str]]:
 @click.option(
     "--file",
     "file",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     default=DEFAULT_MANIFEST,
     show_default="four members",
     help="The manifest of the cluster to show.",

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 import msgspec
@@ -24,7 +24,7 @@ from dwcp.documents.file import DocumentFileBusy, DocumentFileError
 from dwcp.wire.gossip import sign_read_token
 from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import if_interrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import data_option, stacked, timeout_option
 from dwcp_cli.output import JSON_RESULT, RESULT, show
 
 EXIT_LOCAL: Final = 6
@@ -37,29 +37,16 @@ TOKEN_S: Final = 3600
 LOCK_AGAIN_S: Final = 0.05
 LOOK_S_MAX: Final = 3.0
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 Edit = Callable[[Transaction], None]
 
 
-def options(command: _Command) -> _Command:
-    """What all commands here share."""
-    for option in (
-        click.option(
-            "--timeout",
-            "timeout_s",
-            type=click.FloatRange(min=0.0),
-            default=15.0,
-            show_default=True,
-            metavar="SECONDS",
-            help="How long to wait for f+1 members.",
-        ),
-        click.option(
-            "--via", multiple=True, metavar="MEMBER", help="Talk to this member only; repeatable."
-        ),
-        data_option(help="Directory with the genesis, the client key and the offline copy."),
-    ):
-        command = option(command)
-    return command
+options: Final = stacked(
+    data_option(help="Directory with the genesis, the client key and the offline copy."),
+    click.option(
+        "--via", multiple=True, metavar="MEMBER", help="Talk to this member only; repeatable."
+    ),
+    timeout_option(15.0, "How long to wait for f+1 members.", min_s=0.0),
+)
 
 
 @click.group()

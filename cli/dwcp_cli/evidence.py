@@ -25,6 +25,7 @@ from dwcp.wire.peer import Evidence
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
 from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import uninterrupted
+from dwcp_cli.options import EXISTING_FILE
 from dwcp_cli.output import OUTPUT, serialize
 
 ASK_S_MAX: Final = 5.0
@@ -59,9 +60,9 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: st
 
 
 @evidence.command()
-@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.argument("file", type=EXISTING_FILE)
 @click.option("--genesis", type=click.Path(path_type=Path), help="Default: DIR/genesis.msgpack.")
-@click.option("--anchor", type=click.Path(path_type=Path, exists=True, dir_okay=False))
+@click.option("--anchor", type=EXISTING_FILE)
 @OUTPUT
 @click.pass_obj
 def verify(

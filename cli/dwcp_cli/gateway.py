@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, fail
-from dwcp_cli.options import data_option
+from dwcp_cli.options import (
+    EXISTING_FILE,
+    TLS_CLIENT_AUTHORITY,
+    TLS_OPTIONS,
+    data_option,
+    timeout_option,
+)
 from dwcp_cli.output import RESULT, show
 
 if TYPE_CHECKING:
@@ -45,9 +51,6 @@ class Address(click.ParamType[tuple[str, int]]):
         if not colon or not host or not (port.isascii() and port.isdigit() and int(port) < 65536):
             self.fail(f"{value!r} is not HOST:PORT, such as 127.0.0.1:2379", param, ctx)
         return host.removeprefix("[").removesuffix("]"), int(port)
-
-
-_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,22 +86,9 @@ class Options:
     help="Where clients reach the gateway, if that isn't the address it listens on. Clients that "
     "ask for the members get this URL.",
 )
-@click.option(
-    "--timeout",
-    "timeout_s",
-    type=click.FloatRange(min=0.001, max=600),
-    default=7.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="How long a request may take.",
-)
-@click.option("--tls-certificate", type=_FILE, help="Speak TLS with this certificate, PEM.")
-@click.option("--tls-key", type=_FILE, help="The key of that certificate, PEM.")
-@click.option(
-    "--tls-client-authority",
-    type=_FILE,
-    help="Require a client certificate signed by this certificate authority, PEM.",
-)
+@timeout_option(7.0, "How long a request may take.", min_s=0.001, max_s=600)
+@TLS_OPTIONS
+@TLS_CLIENT_AUTHORITY
 @click.option(
     "--probes",
     type=Address(),
@@ -106,7 +96,7 @@ class Options:
 )
 @click.option(
     "--users",
-    type=_FILE,
+    type=EXISTING_FILE,
     help="The user file, with lines from `dwcp gateway-user`. Without it, anyone who "
     "reaches the gateway has its client's permissions.",
 )

@@ -14,7 +14,7 @@ import click
 
 from dwcp_cli.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import EXISTING_FILE, data_option, timeout_option
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -25,15 +25,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 DATA: Final = data_option()
-TIMEOUT: Final = click.option(
-    "--timeout",
-    "timeout_s",
-    type=click.FloatRange(min=0.1),
-    default=120.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="How long to wait. After that the supervisor goes on by itself.",
-)
+TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues after a timeout.")
 
 
 @click.command()
@@ -92,7 +84,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     "-f",
     "--file",
     "file",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=EXISTING_FILE,
     help="Or a manifest with spec.replicas.",
 )
 @DATA

@@ -1,10 +1,15 @@
-"""The option `--data`, which most commands have."""
+"""Options that several commands have."""
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import click
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 data_option: Final = partial(
     click.option,
@@ -17,3 +22,46 @@ data_option: Final = partial(
     help="The local cluster's directory.",
 )
 """Creates the option's decorator. Keyword arguments override these settings."""
+
+
+def timeout_option(
+    default_s: float, text: str, *, min_s: float = 0.1, max_s: float | None = None
+) -> Callable[[Command], Command]:
+    """The option `--timeout SECONDS`, with this help text."""
+    return click.option(
+        "--timeout",
+        "timeout_s",
+        type=click.FloatRange(min=min_s, max=max_s),
+        default=default_s,
+        show_default=True,
+        metavar="SECONDS",
+        help=text,
+    )
+
+
+def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+    """One decorator for several options, in the order in which the help lists them."""
+
+    def add(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+KUBERNETES_OPTIONS: Final = stacked(
+    click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data."),
+    click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace."),
+)
+TLS_OPTIONS: Final = stacked(
+    click.option(
+        "--tls-certificate", type=EXISTING_FILE, help="Serve TLS with this certificate, PEM."
+    ),
+    click.option("--tls-key", type=EXISTING_FILE, help="The key of that certificate, PEM."),
+)
+TLS_CLIENT_AUTHORITY: Final = click.option(
+    "--tls-client-authority",
+    type=EXISTING_FILE,
+    help="Require a client certificate signed by this certificate authority, PEM.",
+)

@@ -20,7 +20,7 @@ from typing import Final
 import click
 
 from dwcp_cli.interrupt import uninterrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import KUBERNETES_OPTIONS, data_option
 from dwcp_cli.output import RESULT, show
 from dwcp_cli.progress import progress
 
@@ -42,8 +42,7 @@ data, but names of hosts, clients and members. Look through the files before you
 
 @click.command()
 @data_option()
-@click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data.")
-@click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace.")
+@KUBERNETES_OPTIONS
 @click.option(
     "--to",
     "target",

@@ -11,15 +11,23 @@ import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from dwcp_cli.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.gateway import EXIT_ADDRESS, Address, tls_files
 from dwcp_cli.interrupt import if_interrupted
-from dwcp_cli.options import data_option
+from dwcp_cli.options import (
+    EXISTING_FILE,
+    TLS_CLIENT_AUTHORITY,
+    TLS_OPTIONS,
+    Command,
+    data_option,
+    stacked,
+)
 from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
@@ -33,9 +41,6 @@ PROGRESS_S: Final = 1.0
 PROGRESS_WITHOUT_TERMINAL_S: Final = 10.0
 CONTROL_S: Final = 600.0
 """A comparison may take long."""
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,26 +83,18 @@ class Sides:
     data_dir: Path
 
 
-def _endpoint_options(prefix: str, which: str) -> Callable[[_Command], _Command]:
+def _endpoint_options(prefix: str, which: str) -> Callable[[Command], Command]:
     """TLS and login options for one side."""
-    names = {
-        "cacert": f"Certificate authority of {which}, PEM.",
-        "cert": f"Client certificate for {which}, PEM.",
-        "key": "Key of that certificate, PEM.",
-    }
-
-    def add(command: _Command) -> _Command:
-        command = click.option(
-            f"--{prefix}user", metavar="NAME[:PASSWORD]", help=f"User of {which}."
-        )(command)
-        for name, text in reversed(names.items()):
-            command = click.option(f"--{prefix}{name}", type=_FILE, help=text)(command)
-        return command
-
-    return add
+    file = partial(click.option, type=EXISTING_FILE)
+    return stacked(
+        file(f"--{prefix}cacert", help=f"Certificate authority of {which}, PEM."),
+        file(f"--{prefix}cert", help=f"Client certificate for {which}, PEM."),
+        file(f"--{prefix}key", help="Key of that certificate, PEM."),
+        click.option(f"--{prefix}user", metavar="NAME[:PASSWORD]", help=f"User of {which}."),
+    )
 
 
-def _side_options(command: _Command) -> _Command:
+def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Replace the options for both sides by one argument, `sides`."""
 
     def run(
@@ -119,18 +116,15 @@ def _side_options(command: _Command) -> _Command:
         return command(sides=Sides(from_, to, data_dir), **rest)
 
     run.__doc__, run.__name__ = command.__doc__, command.__name__
-    run = _endpoint_options("to-", "the gateway")(run)
-    run = click.option("--to", "target", metavar="URL", help="Copy to the gateway at this URL.")(
-        run
-    )
-    run = data_option(help="Copy to the cluster whose genesis.msgpack and client.key are in DIR.")(
-        run
-    )
-    run = _endpoint_options("", "etcd")(run)
-    source_option = click.option(
-        "--from", "source", metavar="URL[,URL...]", help="etcd's endpoints. Required."
-    )
-    return source_option(run)  # type: ignore[return-value]
+    return stacked(
+        click.option(
+            "--from", "source", metavar="URL[,URL...]", help="etcd's endpoints. Required."
+        ),
+        _endpoint_options("", "etcd"),
+        data_option(help="Copy to the cluster whose genesis.msgpack and client.key are in DIR."),
+        click.option("--to", "target", metavar="URL", help="Copy to the gateway at this URL."),
+        _endpoint_options("to-", "the gateway"),
+    )(run)
 
 
 @click.group(invoke_without_command=True)
@@ -158,13 +152,8 @@ def migrate(context: click.Context, sides: Sides) -> None:
     help="Where to serve etcd's API.",
 )
 @click.option("--advertise", metavar="URL", default="", help="Where clients reach the proxy.")
-@click.option("--tls-certificate", type=_FILE, help="Speak TLS with this certificate, PEM.")
-@click.option("--tls-key", type=_FILE, help="The key of that certificate, PEM.")
-@click.option(
-    "--tls-client-authority",
-    type=_FILE,
-    help="Accept only clients with a certificate of this authority, PEM.",
-)
+@TLS_OPTIONS
+@TLS_CLIENT_AUTHORITY
 @click.option(
     "--control",
     type=Address(),
@@ -218,14 +207,13 @@ def proxy(
 # --- the steps -----------------------------------------------------------------------------------
 
 
-def _control_option(command: _Command) -> _Command:
-    return click.option(
-        "--control",
-        type=Address(),
-        default="127.0.0.1:2378",
-        show_default=True,
-        help="The proxy's --control address.",
-    )(command)
+_control_option = click.option(
+    "--control",
+    type=Address(),
+    default="127.0.0.1:2378",
+    show_default=True,
+    help="The proxy's --control address.",
+)
 
 
 @migrate.command()
