@@ -38,7 +38,7 @@ from dwcp_cli import clients, members
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.options import EXISTING_FILE, data_option, timeout_option
-from dwcp_cli.output import JSON_RESULT, OUTPUT, RESULT, serialize, show
+from dwcp_cli.output import JSON_RESULT, RESULT, row_text, show
 from dwcp_cli.progress import progress
 
 ASK_S_MAX: Final = 5.0
@@ -113,8 +113,8 @@ def anchor(data_dir: Path) -> None:
 @click.command("verify-chain")
 @_data
 @click.option("--anchor", "file", type=EXISTING_FILE)
-@OUTPUT
-def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
+@RESULT
+def verify_chain(data_dir: Path, file: Path | None) -> None:
     """Check every epoch record against the one before; no replica is trusted."""
     signed = signed_genesis(data_dir)
     genesis = signed.record
@@ -132,11 +132,7 @@ def verify_chain(data_dir: Path, file: Path | None, output: str) -> None:
     if signed.origin is not None:
         rows[0] |= {"from": signed.origin.record.hex(), "entry": signed.origin.index}
         rows[0] |= {"loss": signed.origin.loss} if signed.origin.loss else {}
-    if output != "table":
-        click.echo(serialize(msgspec.to_builtins(rows), output))
-        return
-    for row in rows:
-        click.echo("  ".join(f"{key} {value}" for key, value in row.items()))
+    show(rows, "\n".join(map(row_text, rows)))
 
 
 def _row(record: EpochRecord) -> dict[str, object]:

@@ -25,7 +25,7 @@ from dwcp_cli.backups.storage import open_storage
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_cli.options import data_option, timeout_option
-from dwcp_cli.output import OUTPUT, serialize
+from dwcp_cli.output import RESULT, row_text, show
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
@@ -119,7 +119,7 @@ def keygen(file: Path) -> None:
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @timeout_option(60.0, "How long to keep trying.")
-@OUTPUT
+@RESULT
 def create(
     data_dir: Path,
     location: str,
@@ -132,7 +132,6 @@ def create(
     permit_file: Path | None,
     result: Path | None,
     timeout_s: float,
-    output: str,
 ) -> None:
     """Take a backup of a running cluster, and check it."""
     from dwcp_cli.backups.attempt import Attempt, Policy
@@ -153,7 +152,7 @@ def create(
             row = {"error": str(error)[:3000]}
             click.echo(f"Error: {error}", err=True)
         else:
-            _show(row, output)
+            _show(row)
         if result is not None:
             result.write_text(json.dumps(row))
         if every_s is None:
@@ -163,8 +162,8 @@ def create(
 
 @backup.command("list")
 @click.argument("location")
-@OUTPUT
-def list_(location: str, output: str) -> None:
+@RESULT
+def list_(location: str) -> None:
     """List the backups in LOCATION, without checking them."""
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), None)
@@ -177,7 +176,7 @@ def list_(location: str, output: str) -> None:
                 "written": time_text(file.written_s),
                 "bytes": file.size_bytes,
             }
-            _show(row, output)
+            _show(row)
 
 
 @backup.command()
@@ -192,14 +191,13 @@ def list_(location: str, output: str) -> None:
     metavar="SECONDS",
     help="Fail if the newest good backup is older.",
 )
-@OUTPUT
+@RESULT
 def verify(
     source: str,
     data_dir: Path,
     genesis: bytes | None,
     key_file: Path | None,
     max_age_s: float | None,
-    output: str,
 ) -> None:
     """Check the backups in SOURCE by restoring them in memory. Needs no cluster."""
     from dwcp_cli.backups.replay import Replay
@@ -215,7 +213,7 @@ def verify(
                 problems.append(str(error))
                 continue
             newest_s = max(newest_s, chain.last.written_s)
-            _show(verified.row(catalog.storage.url(chain.last.name), chain.size_bytes), output)
+            _show(verified.row(catalog.storage.url(chain.last.name), chain.size_bytes))
     if max_age_s is not None and time.time() - newest_s > max_age_s:
         problems.append(f"no good backup was written in the last {max_age_s:.0f} s")
     if problems:
@@ -229,7 +227,7 @@ def verify(
 @_data
 @_genesis_hash
 @_key_file
-@OUTPUT
+@RESULT
 def export(
     source: str,
     file: Path,
@@ -237,7 +235,6 @@ def export(
     data_dir: Path,
     genesis: bytes | None,
     key_file: Path | None,
-    output: str,
 ) -> None:
     """Check SOURCE, and write one file from which `dwcp up` can restore a cluster."""
     from dwcp_cli.backups.replay import assemble
@@ -247,7 +244,7 @@ def export(
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         verified = assemble(source, encryption.read_key(key_file), genesis, at, file)
-    _show(verified.row(str(file), file.stat().st_size), output)
+    _show(verified.row(str(file), file.stat().st_size))
 
 
 @backup.command()
@@ -293,8 +290,5 @@ def serve(
         web.run_app(app, host=host, port=int(port), sock=second, print=None, access_log=None)
 
 
-def _show(row: dict[str, object], output: str) -> None:
-    if output != "table":
-        click.echo(serialize(row, output))
-        return
-    click.echo("  ".join(f"{key} {value}" for key, value in row.items()))
+def _show(row: dict[str, object]) -> None:
+    show(row, row_text(row))

@@ -11,7 +11,7 @@ import click
 
 from dwcp_cli.interrupt import uninterrupted
 from dwcp_cli.members import DATA, TIMEOUT, run
-from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
+from dwcp_cli.output import RESULT, say, show
 from dwcp_cli.progress import progress
 
 if TYPE_CHECKING:
@@ -26,17 +26,13 @@ def client() -> None:
 
 @client.command("list")
 @DATA
-@OUTPUT
-def list_(data_dir: Path, output: str) -> None:
+@RESULT
+def list_(data_dir: Path) -> None:
     """Print the names and public keys of the current clients."""
     from dwcp_operator.local.control import newest_record
 
-    clients = run(data_dir, newest_record).clients
-    if output != "table":
-        click.echo(serialize([{"name": c.name, "key": c.key.hex()} for c in clients], output))
-        return
-    for one in clients:
-        click.echo(f"{one.name}  {one.key.hex()}")
+    rows = [{"name": c.name, "key": c.key.hex()} for c in run(data_dir, newest_record).clients]
+    show(rows, "\n".join(f"{row['name']}  {row['key']}" for row in rows))
 
 
 @client.command()

@@ -19,7 +19,7 @@ from dwcp.wire.modes import describe_network
 from dwcp_cli.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.options import KUBERNETES_OPTIONS, data_option
-from dwcp_cli.output import OUTPUT, RESULT, say, serialize, show
+from dwcp_cli.output import OUTPUT, RESULT, cell_text, say, serialize, show
 
 if TYPE_CHECKING:
     from dwcp_operator.local.layout import Layout, Lock
@@ -27,18 +27,19 @@ if TYPE_CHECKING:
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
 _WATCH_INTERVAL_S: Final = 1.0
-_COLUMNS: Final = (
-    "NAME",
-    "ID",
-    "ROLE",
-    "MODE",
-    "READY",
-    "HEALTHY",
-    "APPLIED",
-    "LAG",
-    "PID",
-    "ENDPOINT",
-)
+_COLUMNS: Final = {
+    "NAME": "name",
+    "ID": "id",
+    "ROLE": "role",
+    "MODE": "mode",
+    "READY": "ready",
+    "HEALTHY": "healthy",
+    "APPLIED": "appliedIndex",
+    "LAG": "lag",
+    "PID": "pid",
+    "ENDPOINT": "endpoint",
+}
+"""The headings of the members' table, and the fields that they show."""
 
 
 class _Seconds(click.ParamType[float]):
@@ -457,25 +458,7 @@ def _kubernetes_configuration() -> Any:
 
 
 def _table(members: Sequence[Mapping[str, Any]]) -> str:
-    keys = (
-        "name",
-        "id",
-        "role",
-        "mode",
-        "ready",
-        "healthy",
-        "appliedIndex",
-        "lag",
-        "pid",
-        "endpoint",
-    )
-    rows = [_COLUMNS, *(tuple(_cell(m.get(key)) for key in keys) for m in members)]
+    rows = [[*_COLUMNS], *([cell_text(m.get(key)) for key in _COLUMNS.values()] for m in members)]
     widths = [max(len(row[i]) for row in rows) for i in range(len(_COLUMNS))]
     lines = ("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)) for row in rows)
     return "\n".join(line.rstrip() for line in lines)
-
-
-def _cell(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return "-" if value is None else str(value)

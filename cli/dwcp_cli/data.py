@@ -15,7 +15,7 @@ import click
 from dwcp import errors
 from dwcp.calls import prefix_end
 from dwcp.client import Client
-from dwcp.results import DeleteResult, Header, PutResult, RangeResult
+from dwcp.results import Header
 from dwcp.wire.operations import KeyValue
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.interrupt import if_interrupted
@@ -85,11 +85,10 @@ def put(
 ) -> None:
     """Write VALUE under KEY; a VALUE of "-" is read from standard input."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-
-    async def run(client: Client) -> PutResult:
-        return await client.put(os.fsencode(key), data, lease=lease, prev_kv=prev_kv)
-
-    result = with_client(data_dir, timeout_s, run)
+    name = os.fsencode(key)
+    result = with_client(
+        data_dir, timeout_s, lambda client: client.put(name, data, lease=lease, prev_kv=prev_kv)
+    )
     previous = (result.prev_kv,) if result.prev_kv is not None else ()
     if output != "table":
         print_result(result.header, {"prev_kv": in_json(previous[0])} if previous else {}, output)
@@ -104,11 +103,9 @@ def put(
 @options
 def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float) -> None:
     """Print KEY and its value, each on a line; nothing when there is no such key."""
-
-    async def run(client: Client) -> RangeResult:
-        return await client.range(*interval(key, prefix=prefix))
-
-    result = with_client(data_dir, timeout_s, run)
+    result = with_client(
+        data_dir, timeout_s, lambda client: client.range(*interval(key, prefix=prefix))
+    )
     if output != "table":
         found = {"kvs": [in_json(kv) for kv in result.kvs], "count": result.count}
         print_result(result.header, found if result.kvs else {}, output)
@@ -126,11 +123,11 @@ def delete(
     key: str, *, prefix: bool, prev_kv: bool, data_dir: Path, output: str, timeout_s: float
 ) -> None:
     """Delete KEY and print the number of deleted keys."""
-
-    async def run(client: Client) -> DeleteResult:
-        return await client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv)
-
-    result = with_client(data_dir, timeout_s, run)
+    result = with_client(
+        data_dir,
+        timeout_s,
+        lambda client: client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv),
+    )
     if output != "table":
         gone: dict[str, Any] = {"deleted": result.deleted}
         if result.prev_kvs:

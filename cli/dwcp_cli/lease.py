@@ -6,8 +6,6 @@ from pathlib import Path
 
 import click
 
-from dwcp.client import Client
-from dwcp.results import Header, LeaseResult, LeasesResult, LeaseStanding
 from dwcp_cli.data import EXIT_HELP, LEASE_ID, lease_text, options, print_result, with_client
 
 
@@ -21,11 +19,7 @@ def lease() -> None:
 @options
 def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
     """Create a lease that lasts SECONDS."""
-
-    async def run(client: Client) -> LeaseResult:
-        return await client.lease_grant(ttl_s)
-
-    done = with_client(data_dir, timeout_s, run)
+    done = with_client(data_dir, timeout_s, lambda client: client.lease_grant(ttl_s))
     if output != "table":
         print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     else:
@@ -37,11 +31,7 @@ def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
 @options
 def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
     """Revoke a lease and delete its keys."""
-
-    async def run(client: Client) -> Header:
-        return await client.lease_revoke(lease_id)
-
-    header = with_client(data_dir, timeout_s, run)
+    header = with_client(data_dir, timeout_s, lambda client: client.lease_revoke(lease_id))
     if output != "table":
         print_result(header, {}, output)
     else:
@@ -53,11 +43,7 @@ def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> N
 @options
 def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
     """Renew a lease once, for its full time to live."""
-
-    async def run(client: Client) -> LeaseResult:
-        return await client.lease_keep_alive(lease_id)
-
-    done = with_client(data_dir, timeout_s, run)
+    done = with_client(data_dir, timeout_s, lambda client: client.lease_keep_alive(lease_id))
     if output != "table":
         print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     elif done.ttl_s:
@@ -72,11 +58,9 @@ def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) 
 @options
 def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeout_s: float) -> None:
     """Print a lease's remaining time to live."""
-
-    async def run(client: Client) -> LeaseStanding:
-        return await client.lease_time_to_live(lease_id, keys=keys)
-
-    found = with_client(data_dir, timeout_s, run)
+    found = with_client(
+        data_dir, timeout_s, lambda client: client.lease_time_to_live(lease_id, keys=keys)
+    )
     name = lease_text(lease_id)
     if output != "table":
         fields = {"id": found.id, "ttl": found.ttl_s, "granted-ttl": found.granted_ttl_s}
@@ -93,11 +77,7 @@ def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeou
 @options
 def list_(*, data_dir: Path, output: str, timeout_s: float) -> None:
     """Print the ids of all leases."""
-
-    async def run(client: Client) -> LeasesResult:
-        return await client.leases()
-
-    found = with_client(data_dir, timeout_s, run)
+    found = with_client(data_dir, timeout_s, lambda client: client.leases())
     if output != "table":
         print_result(found.header, {"leases": [{"id": lease_id} for lease_id in found.ids]}, output)
     else:

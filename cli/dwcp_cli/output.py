@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -79,3 +79,15 @@ def serialize(data: object, output: str, *, indent: int | None = None) -> str:
 
     document = yaml.safe_dump(json.loads(text), sort_keys=False, explicit_start=True)
     return document.removesuffix("\n")
+
+
+def row_text(row: Mapping[str, object]) -> str:
+    """Names and values on one line."""
+    return "  ".join(f"{key} {value}" for key, value in row.items())
+
+
+def cell_text(value: object) -> str:
+    """A value in a table."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return "-" if value is None else str(value)

@@ -22,6 +22,7 @@ from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.status import StatusView
 from dwcp_cli.options import data_option
+from dwcp_cli.output import cell_text
 
 LOOK_S: Final = 1.0
 ANSWER_S_MAX: Final = 1.0
@@ -144,7 +145,7 @@ class Top(App[None]):
         for member in status["members"]:
             problem = member.get("illness") or member.get("suspicion") or ""
             cells = (member.get(key) for key in ("role", "ready", "healthy", "lag", "appliedIndex"))
-            table.add_row(member["name"], *map(_cell, cells), problem)
+            table.add_row(member["name"], *map(cell_text, cells), problem)
 
     def _show_speed(self, speed: Speed | None) -> None:
         if speed is not None and self._last is not None and speed.at_s > self._last.at_s:
@@ -184,9 +185,3 @@ class Top(App[None]):
         said = out.decode(errors="replace").strip().splitlines() or ["done"]
         failed = process.returncode != 0
         self.notify(said[-1], title=f"dwcp {words}", severity="error" if failed else "information")
-
-
-def _cell(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return "-" if value is None else str(value)
