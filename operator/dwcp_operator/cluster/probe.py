@@ -78,44 +78,43 @@ class Probe:
         `record` is the newest that is known (genesis without it): it names the member's key.
         """
         record = record or genesis
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        answer = await self._request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
-        signature = answer.headers.get("DWCP-Signature")
-        if answer.status != 200:
-            raise ProbeError(f"{self.name} answered the status request with {answer.status}")
-        if signature is None:
+        answer, signed = await self._signed_status(genesis)
+        if "DWCP-Signature" not in answer.headers:
             return None
         number = record.member_named(self.name)
         if number is None:
             raise ProbeError(f"{self.name} is not a member of epoch {record.epoch}")
-        message = scope_of(genesis, genesis).signing_bytes("status", nonce + answer.body)
-        key = record.members[number].identity
-        if not Ed25519Verifier.check(key, message, _base64(signature)):
-            raise ProbeError(f"the signature on the status of {self.name} does not verify")
-        return _report(self.name, number, answer.body, now, record.epoch)
-
-    async def records(self, after: int) -> tuple[CertifiedRecord, ...]:
-        """Fetch its epoch records after `after`, unverified. Raises ProbeError."""
-        answer = await self._request("GET", f"/dwcp/v1/epochs?from={after}")
-        if answer.status != 200:
-            raise ProbeError(f"{self.name} answered the epochs request with {answer.status}")
-        try:
-            return _decode_records(answer.body).records
-        except msgspec.DecodeError as error:
-            raise ProbeError(f"the epochs of {self.name} are malformed: {error}") from None
+        status = self._verified(answer, signed, record.members[number].identity)
+        if status.name != self.name or (status.epoch == record.epoch and status.id != number):
+            raise ProbeError(f"{self.name} signed the status of {status.name}")
+        return _report(status, now)
 
     async def standing(self, genesis: EpochRecord, key: bytes) -> StatusView:
         """The full status, verified against this key. Raises ProbeError."""
+        return self._verified(*await self._signed_status(genesis), key)
+
+    async def _signed_status(self, genesis: EpochRecord) -> tuple[Answer, bytes]:
+        """Ask for the status with a fresh nonce. Also returns the bytes that must be signed."""
         nonce = secrets.token_bytes(NONCE_BYTES)
-        answer = await self._request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
-        signature = answer.headers.get("DWCP-Signature", "")
-        message = scope_of(genesis, genesis).signing_bytes("status", nonce + answer.body)
-        if not Ed25519Verifier.check(key, message, _base64(signature)):
+        answer = await self._get("status", f"?nonce={nonce.hex()}")
+        return answer, scope_of(genesis, genesis).signing_bytes("status", nonce + answer.body)
+
+    def _verified(self, answer: Answer, signed: bytes, key: bytes) -> StatusView:
+        signature = _base64(answer.headers.get("DWCP-Signature", ""))
+        if not Ed25519Verifier.check(key, signed, signature):
             raise ProbeError(f"the signature on the status of {self.name} does not verify")
         try:
             return _decode_status(answer.body)
         except msgspec.DecodeError as error:
             raise ProbeError(f"the status of {self.name} is malformed: {error}") from None
+
+    async def records(self, after: int) -> tuple[CertifiedRecord, ...]:
+        """Fetch its epoch records after `after`, unverified. Raises ProbeError."""
+        answer = await self._get("epochs", f"?from={after}")
+        try:
+            return _decode_records(answer.body).records
+        except msgspec.DecodeError as error:
+            raise ProbeError(f"the epochs of {self.name} are malformed: {error}") from None
 
     async def post(self, method: str, path: str, body: bytes, mac: bytes = b"") -> str | None:
         """Send a request. Returns None if accepted, else the error message. Raises ProbeError."""
@@ -138,9 +137,7 @@ class Probe:
 
         Raises ProbeError.
         """
-        answer = await self._request("GET", "/dwcp/v1/identity")
-        if answer.status != 200:
-            raise ProbeError(f"{self.name} answered the identity request with {answer.status}")
+        answer = await self._get("identity")
         try:
             shown = _decode_identity(answer.body)
         except msgspec.DecodeError as error:
@@ -186,6 +183,12 @@ class Probe:
         if returned.record.hash() != signed.record.hash():
             raise ProbeError(f"{self.name} answered with another genesis")
         return returned
+
+    async def _get(self, what: str, query: str = "") -> Answer:
+        answer = await self._request("GET", f"/dwcp/v1/{what}{query}")
+        if answer.status != 200:
+            raise ProbeError(f"{self.name} answered the {what} request with {answer.status}")
+        return answer
 
     async def _request(
         self,
@@ -272,13 +275,7 @@ def checked_genesis(name: str, body: bytes) -> SignedGenesis:
     return signed
 
 
-def _report(name: str, number: int, body: bytes, now: str, epoch: int) -> Report | None:
-    try:
-        status = _decode_status(body)
-    except msgspec.DecodeError as error:
-        raise ProbeError(f"the status of {name} is malformed: {error}") from None
-    if status.name != name or (status.epoch == epoch and status.id != number):
-        raise ProbeError(f"{name} signed the status of {status.name}")
+def _report(status: StatusView, now: str) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # it holds the genesis, and has not replayed its log yet
     return Report(
