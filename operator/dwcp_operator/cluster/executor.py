@@ -1,4 +1,4 @@
-"""Carries out one round of the planner's steps, on whatever platform the cluster runs."""
+"""Carries out one round of the planner's steps, on either platform."""
 
 from __future__ import annotations
 
@@ -93,23 +93,10 @@ class Executor:
             case steps.DropBackup():
                 await platform.drop_backup()
                 await tell(EventReason.RESTORED, "every member has taken its state from the backup")
-            case (
-                steps.CreateGenesis()
-                | steps.AdoptGenesis()
-                | steps.DeliverGenesis()
-                | steps.CompleteGenesis()
-            ):
+            case _ if isinstance(step, steps.ABOUT_GENESIS):
                 await self._agree(step)
-            case (
-                steps.InviteMember()
-                | steps.AnnounceMembers()
-                | steps.OrderMembers()
-                | steps.RemoveMember()
-                | steps.ChangeKey()
-            ):
-                await self._change(step, seen)
             case _:
-                raise AssertionError(f"{step} acts on nothing")
+                await self._change(step, seen)
 
     def _knows(self, member: str) -> bool:
         """Whether a member holds the published genesis already, and needs no token."""
@@ -125,13 +112,7 @@ class Executor:
             )
             await self._platform.tell(EventReason.MEMBER_ROLLED, note)
 
-    async def _agree(
-        self,
-        step: steps.CreateGenesis
-        | steps.AdoptGenesis
-        | steps.DeliverGenesis
-        | steps.CompleteGenesis,
-    ) -> None:
+    async def _agree(self, step: Step) -> None:
         """Steps towards a genesis that all members have signed, and clients can read."""
         genesis, tell = self._genesis, self._platform.tell
         match step:
@@ -158,15 +139,7 @@ class Executor:
                 note = "all members have signed the genesis: clients can connect"
                 await tell(EventReason.GENESIS_PUBLISHED, note)
 
-    async def _change(
-        self,
-        step: steps.InviteMember
-        | steps.AnnounceMembers
-        | steps.OrderMembers
-        | steps.RemoveMember
-        | steps.ChangeKey,
-        seen: Situation,
-    ) -> None:
+    async def _change(self, step: Step, seen: Situation) -> None:
         """Steps that change the members (docs/how-to/members.md)."""
         changes, tell = self._changes, self._platform.tell
         match step:
@@ -188,6 +161,8 @@ class Executor:
                 if await self._platform.stop_member(member):
                     note = f"{member} is no longer a member: it is stopped, and its volume kept"
                     await tell(EventReason.MEMBER_REMOVED, note)
+            case _:
+                raise AssertionError(f"{step} is not an action")
 
 
 def _why(seen: Situation) -> str:

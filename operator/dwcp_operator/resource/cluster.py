@@ -66,7 +66,7 @@ SHORT_NAMES: Final = ("dwcp",)
 CATEGORIES: Final = ("all",)
 API_VERSION: Final = f"{GROUP}/{VERSION}"
 
-CONDITION_TYPES: Final = (
+ConditionType = Literal[
     "Available",
     "Progressing",
     "Degraded",
@@ -74,7 +74,7 @@ CONDITION_TYPES: Final = (
     "ByzantineFault",
     "ModeSettled",
     "ZonesSpread",
-)
+]
 
 
 def _replicas(value: int, info: ValidationInfo) -> int:
@@ -288,15 +288,7 @@ class ClusterSpec(Model):
 class Condition(Model):
     """A Kubernetes condition that describes one aspect of the cluster's state."""
 
-    type: Literal[
-        "Available",
-        "Progressing",
-        "Degraded",
-        "QuorumAtRisk",
-        "ByzantineFault",
-        "ModeSettled",
-        "ZonesSpread",
-    ]
+    type: ConditionType
     """The condition."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""

@@ -22,21 +22,12 @@ from dwcp_operator.plan.agreement import (
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor
-from dwcp_operator.resource.cluster import Condition
+from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.rules import REPLICAS_TRUSTING
 from dwcp_operator.status.mode_reason import mode_reason
 from dwcp_operator.status.progress import activity, waiting
 
 Status = Literal["True", "False", "Unknown"]
-Type = Literal[
-    "Available",
-    "Progressing",
-    "Degraded",
-    "QuorumAtRisk",
-    "ByzantineFault",
-    "ModeSettled",
-    "ZonesSpread",
-]
 
 
 class Reason(StrEnum):
@@ -168,7 +159,7 @@ def _members(count: int) -> str:
 Verdict = tuple[Status, StrEnum, str]
 
 
-def _all(seen: Situation) -> Iterator[tuple[Type, Verdict]]:
+def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "Available", _available(seen)
     yield "Progressing", _progressing(seen)
     yield "Degraded", _degraded(seen)

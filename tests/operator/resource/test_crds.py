@@ -2,12 +2,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import yaml
 
 from dwcp_operator.resource import crds, reference, rules
-from dwcp_operator.resource.cluster import CONDITION_TYPES, ClusterSpec
+from dwcp_operator.resource.cluster import ClusterSpec, ConditionType
 
 ROOT = Path(__file__).parents[3]
 
@@ -84,7 +84,7 @@ def test_subresources_and_columns() -> None:
         "Mode reason",
     ]
     conditions = crds.schema()["properties"]["status"]["properties"]["conditions"]
-    assert tuple(conditions["items"]["properties"]["type"]["enum"]) == CONDITION_TYPES
+    assert tuple(conditions["items"]["properties"]["type"]["enum"]) == get_args(ConditionType)
     assert conditions["x-kubernetes-list-map-keys"] == ["type"]
 
 

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -36,7 +37,7 @@ from dwcp_operator.plan.steps import (
     WaitFor,
     WaitReason,
 )
-from dwcp_operator.resource.cluster import CONDITION_TYPES, ClusterStatus, Condition
+from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, conditions, situation, summary
 
@@ -87,7 +88,7 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
 
 def verdicts(seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
     found = conditions(situation(DESIRED, seen, steps), 3, (), NOW)
-    assert tuple(c.type for c in found) == CONDITION_TYPES
+    assert tuple(c.type for c in found) == get_args(ConditionType)
     return {c.type: (c.status, c.reason) for c in found}
 
 
