@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import MANAGER, ORIGIN_PORT, SERVE_PORT, Object, Subject
-from dwcp_operator.kube.objects.pod import USER, PodSettings
+from dwcp_operator.kube.objects.pod import PodSettings, container_security, pod_security
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup
@@ -203,21 +203,14 @@ def _pod(
     settings: PodSettings,
 ) -> Object:
     """A Pod that runs the command line, without any rights."""
-    image = {"image": settings.image}
-    if settings.pull_policy is not None:
-        image["imagePullPolicy"] = settings.pull_policy
     container: Object = {
         "name": "backup",
-        **image,
+        **settings.image_fields(),
         "command": ["dwcp"],
         "args": arguments,
         "resources": {"requests": dict(_REQUESTS)},
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "securityContext": container_security(),
         "volumeMounts": mounts,
     }
     return {
@@ -228,14 +221,7 @@ def _pod(
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "terminationGracePeriodSeconds": 2,
-            "securityContext": {
-                "runAsNonRoot": True,
-                "runAsUser": USER,
-                "runAsGroup": USER,
-                "fsGroup": USER,
-                "fsGroupChangePolicy": "OnRootMismatch",
-                "seccompProfile": {"type": "RuntimeDefault"},
-            },
+            "securityContext": pod_security(fsGroupChangePolicy="OnRootMismatch"),
             "containers": [container],
             "volumes": volumes,
         },

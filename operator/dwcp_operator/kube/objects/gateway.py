@@ -10,7 +10,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import Object, Subject
-from dwcp_operator.kube.objects.pod import USER, PodSettings, environment
+from dwcp_operator.kube.objects.pod import (
+    PodSettings,
+    anti_affinity,
+    container_security,
+    environment,
+    pod_security,
+)
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway
 from dwcp_operator.resource.pods import tracing_variables
@@ -105,26 +111,13 @@ def deployment(
 
 
 def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
-    term = {
-        "topologyKey": "kubernetes.io/hostname",
-        "labelSelector": {"matchLabels": selector(subject)},
-    }
-    preferred = [{"weight": 100, "podAffinityTerm": term}]
     return {
         "terminationGracePeriodSeconds": GRACE_PERIOD_S,
         "serviceAccountName": subject.account,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": {
-            "runAsNonRoot": True,
-            "runAsUser": USER,
-            "runAsGroup": USER,
-            "fsGroup": USER,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
-        "affinity": {
-            "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}
-        },
+        "securityContext": pod_security(),
+        "affinity": anti_affinity(selector(subject)),
         "containers": [_container(subject, wanted, settings)],
         "volumes": [
             _data(subject, wanted),
@@ -163,14 +156,11 @@ def _secret(name: str, secret: str) -> Object:
 
 
 def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
-    image = {"image": subject.cluster.spec.image or settings.image}
-    if settings.pull_policy is not None:
-        image["imagePullPolicy"] = settings.pull_policy
     resources: dict[str, Any] = wanted.resources.model_dump(mode="json", exclude_none=True)
     tracing = tracing_variables(subject.cluster.spec.tracing, subject.gateway_name)
     return {
         "name": CONTAINER,
-        **image,
+        **settings.image_fields(subject.cluster.spec.image),
         "command": ["dwcp", "gateway"],
         "args": _arguments(subject, wanted),
         **({"env": environment(tracing)} if tracing else {}),
@@ -179,11 +169,7 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
             {"name": "probes", "containerPort": PROBES_PORT},
         ],
         "resources": resources or {"requests": dict(_DEFAULT_REQUESTS)},
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "securityContext": container_security(),
         "startupProbe": _probe("/livez", period_s=1, failures=120),
         "livenessProbe": _probe("/livez", period_s=10, failures=6),
         "readinessProbe": _probe("/readyz", period_s=5, failures=2),

@@ -34,6 +34,11 @@ class PodSettings:
     image: str
     pull_policy: str | None = None
 
+    def image_fields(self, image: str | None = None) -> Object:
+        """A container's image, by default the operator's, and its pull policy."""
+        policy = {} if self.pull_policy is None else {"imagePullPolicy": self.pull_policy}
+        return {"image": image or self.image, **policy}
+
 
 def pod(
     subject: Subject,
@@ -61,17 +66,10 @@ def pod(
             "serviceAccountName": subject.account,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "securityContext": {
-                "runAsNonRoot": True,
-                "runAsUser": USER,
-                "runAsGroup": USER,
-                "fsGroup": USER,
-                "fsGroupChangePolicy": "OnRootMismatch",
-                "seccompProfile": {"type": "RuntimeDefault"},
-            },
+            "securityContext": pod_security(fsGroupChangePolicy="OnRootMismatch"),
             **_placed(template.placement, member),
             "topologySpreadConstraints": _spread(subject),
-            "affinity": _affinity(subject),
+            "affinity": anti_affinity(subject.selector),
             "containers": [_container(subject, member, settings, template, with_token=with_token)],
             "volumes": _volumes(subject, member, with_token=with_token),
         },
@@ -88,6 +86,27 @@ def environment(variables: Mapping[str, str]) -> list[Object]:
     return [{"name": name, "value": value} for name, value in variables.items()]
 
 
+def pod_security(**more: str) -> Object:
+    """The `securityContext` of every Pod: it runs as an unprivileged user."""
+    return {
+        "runAsNonRoot": True,
+        "runAsUser": USER,
+        "runAsGroup": USER,
+        "fsGroup": USER,
+        **more,
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+
+
+def container_security() -> Object:
+    """The `securityContext` of every container."""
+    return {
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+    }
+
+
 def _container(
     subject: Subject,
     member: str,
@@ -96,9 +115,6 @@ def _container(
     *,
     with_token: bool,
 ) -> Object:
-    image = {"image": template.image or settings.image}
-    if settings.pull_policy is not None:
-        image["imagePullPolicy"] = settings.pull_policy
     mounts: list[Object] = [{"name": "data", "mountPath": _DATA}]
     if with_token:
         mounts.append({"name": _TOKEN_KEY, "mountPath": _TOKEN_DIRECTORY, "readOnly": True})
@@ -107,7 +123,7 @@ def _container(
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
-        **image,
+        **settings.image_fields(template.image),
         "command": ["python", "-m", "dwcp_replica"],
         "args": [
             *_arguments(subject, member, with_token=with_token),
@@ -120,11 +136,7 @@ def _container(
             {"name": "peer", "containerPort": PEER_PORT},
         ],
         "resources": _resources(template),
-        "securityContext": {
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-        },
+        "securityContext": container_security(),
         "startupProbe": _probe(subject, "/healthz", period_s=1, failures=120),
         "livenessProbe": _probe(subject, "/healthz", period_s=10, failures=6),
         "readinessProbe": _probe(subject, "/readyz", period_s=2, failures=2),
@@ -230,11 +242,8 @@ def _spread(subject: Subject) -> list[Object]:
     ]
 
 
-def _affinity(subject: Subject) -> Object:
-    """Prefer a node without another member, more strongly than the scheduler's own balance."""
-    term = {
-        "topologyKey": "kubernetes.io/hostname",
-        "labelSelector": {"matchLabels": subject.selector},
-    }
+def anti_affinity(selector: Mapping[str, str]) -> Object:
+    """Prefer a node without another such Pod, more strongly than the scheduler's own balance."""
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": selector}}
     preferred = [{"weight": 100, "podAffinityTerm": term}]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
