@@ -97,7 +97,9 @@ def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
     held = "nothing is held" if protocol is None else f"{mode} is held until it is released"
     show(_row(record), f"epoch {record.epoch} has begun with {record.protocol}; {held}")
     if protocol is not None and record.protocol != protocol:
-        click.echo("Raft was given up at the same time: it comes back after a cool-down", err=True)
+        click.echo(
+            "The members have just fallen back to PBFT. Raft returns after a cool-down.", err=True
+        )
 
 
 @admin.command()

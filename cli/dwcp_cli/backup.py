@@ -1,4 +1,4 @@
-"""`dwcp backup`: take backups, check them, and serve one to members of a cluster to be."""
+"""`dwcp backup`: take backups, verify them, and serve one to the members of a new cluster."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def keygen(file: Path) -> None:
     "--keep-days",
     type=click.IntRange(min=0),
     default=0,
-    help="Keep what is needed to restore the last so many days.",
+    help="Keep what is needed to restore any point in this many days.",
 )
 @click.option(
     "--every",

@@ -107,7 +107,7 @@ _data_option = data_option(type=click.Path(path_type=Path))
     show_default=True,
     envvar="DWCP_GATEWAY",
     metavar="PORT|off",
-    help="Where programs written for etcd reach the cluster, on localhost.",
+    help="The port on localhost for etcd's clients.",
 )
 @click.option("--allow-test-strategies", is_flag=True, hidden=True)
 @RESULT
@@ -358,7 +358,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     if switch := tree.get("lastSwitch"):
         click.echo(_switch(switch) + "\n")
     if tree.get("learners"):
-        click.echo(f"no members, not yet or not any more: {', '.join(tree['learners'])}\n")
+        click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     for condition in tree["conditions"]:
         click.echo(
             f"{condition['type']:<15}{condition['status']:<9}{condition['reason']}: "

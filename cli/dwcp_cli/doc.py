@@ -351,7 +351,7 @@ def _with_client(
     *,
     keep: bool = True,
 ) -> None:
-    """Run with a client; errors become sentences and exit codes."""
+    """Run with a client; on an error, exit with its code."""
 
     async def main() -> None:
         deadline_s = time.monotonic() + timeout_s

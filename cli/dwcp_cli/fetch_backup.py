@@ -68,14 +68,14 @@ def check(path: Path, genesis: bytes) -> VerifiedBackup:
     try:
         found: Importer = read_backup(path, MemoryRecords(), os.environ.get("DWCP_MACHINE"))
     except (BackupFaultError, BackupDamagedError) as error:
-        raise NotTakenError(f"{path} does not hold: {error}") from None
+        raise NotTakenError(f"{path} is not a valid backup: {error}") from None
     except OSError as error:
         raise NotTakenError(f"{path} cannot be read: {error.strerror}") from None
     assert found.origin is not None, "a whole backup was read"
     if found.origin.genesis != genesis:
         raise NotTakenError(
-            f"{path} is of the cluster with genesis {found.origin.genesis.hex()}, "
-            f"not of {genesis.hex()}"
+            f"{path} belongs to the cluster with genesis {found.origin.genesis.hex()}, "
+            f"not to {genesis.hex()}"
         )
     return VerifiedBackup(path, found.origin)
 

@@ -39,14 +39,14 @@ EXIT_USERS: Final = 5
 
 
 class Address(click.ParamType[tuple[str, int]]):
-    """Where to listen, or whom to ask."""
+    """An address to listen on or connect to."""
 
     name = "HOST:PORT"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, int]:
-        """Host and port; an IPv6 address stands in brackets."""
+        """Host and port; an IPv6 address is written in brackets."""
         host, colon, port = str(value).rpartition(":")
         if not colon or not host or not (port.isascii() and port.isdigit() and int(port) < 65536):
             self.fail(f"{value!r} is not HOST:PORT, such as 127.0.0.1:2379", param, ctx)

@@ -75,7 +75,7 @@ COMMANDS: Final = {
 
 
 class LazyGroup(click.Group):
-    """Lists its commands from the table; one whose module is not installed is absent."""
+    """Lists its commands from the table; a command whose module is not installed is left out."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface
         """The commands that exist, in the table's order."""

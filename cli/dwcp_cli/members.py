@@ -85,7 +85,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     "--file",
     "file",
     type=EXISTING_FILE,
-    help="Or a manifest with spec.replicas.",
+    help="Take the number from spec.replicas of this manifest.",
 )
 @DATA
 @TIMEOUT
@@ -125,7 +125,7 @@ def restart(data_dir: Path, timeout_s: float) -> None:
 def change(
     data_dir: Path, edit: Callable[[dict[str, Any]], None], timeout_s: float
 ) -> ClusterStatus:
-    """Change the manifest of a running cluster, and wait until the cluster is as it says."""
+    """Change the manifest of a running cluster, and wait until the cluster matches it."""
     from dwcp_operator.local import control, manifest_edits
 
     def work(layout: Layout) -> ClusterStatus:

@@ -45,7 +45,11 @@ class Sites(Struct, forbid_unknown_fields=True):
 
 @click.command()
 @click.option(
-    "-f", "--file", required=True, type=click.Path(path_type=Path, dir_okay=False), help="Sites."
+    "-f",
+    "--file",
+    required=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The file of sites.",
 )
 @OUTPUT
 @click.option("--measure", is_flag=True, help="Also simulate the real engine over these links.")

@@ -38,7 +38,7 @@ _directory = click.Path(path_type=Path, file_okay=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class Survivors:
     """The surviving members, and the newest of their backups."""
 
     members: tuple[str, ...]
@@ -110,7 +110,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None) -> None:
 
 async def _survivors(
     genesis: EpochRecord, known: Sequence[CertifiedRecord], admin: Ed25519Signer, directory: Path
-) -> Left:
+) -> Survivors:
     """Take a backup from every member that answers, and keep the newest.
 
     Raises NotTakenError, also when a quorum answers.
@@ -135,15 +135,15 @@ async def _survivors(
                     said.append(taken)
                 else:
                     present.append(name)
-                    best = _further(best, taken)
+                    best = _newer(best, taken)
     if best is None:
         raise fetch_backup.NotTakenError("no survivor sent a valid backup: " + "; ".join(said))
     _refuse_quorum(chain, present, best)
     gone = tuple(m.name for m in chain.current.members if m.name not in present)
-    return Left(tuple(sorted(present)), gone, best)
+    return Survivors(tuple(sorted(present)), gone, best)
 
 
-def _further(
+def _newer(
     best: fetch_backup.VerifiedBackup | None, taken: fetch_backup.VerifiedBackup
 ) -> fetch_backup.VerifiedBackup:
     """Return the newer of two backups, and delete the other one's file."""
@@ -167,7 +167,7 @@ def _refuse_quorum(
         )
 
 
-def _prepare(data_dir: Path, new_dir: Path, left: Left) -> None:
+def _prepare(data_dir: Path, new_dir: Path, left: Survivors) -> None:
     """Keys, backup and manifest of the recovered cluster."""
     for name in _KEYS:
         source = data_dir / name

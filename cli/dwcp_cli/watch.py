@@ -1,4 +1,4 @@
-"""`dwcp watch`: what happens to keys, verified, printed as etcdctl does."""
+"""`dwcp watch`: verified changes of keys, printed as etcdctl prints them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from dwcp_cli.output import serialize
 @click.command(epilog=EXIT_HELP)
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
-@click.option("--rev", "revision", type=click.IntRange(min=0), default=0, help="Begin there.")
+@click.option(
+    "--rev", "revision", type=click.IntRange(min=0), default=0, help="Start at this revision."
+)
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.option("--count", type=click.IntRange(min=1), help="Exit after this many events.")
 @options

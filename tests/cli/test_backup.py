@@ -49,7 +49,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         row = json.loads(dwcp("backup", "create", "--data", old, "--to", tmp_path, "-o", "json"))
         backup = Path(row["file"])
         assert "revision 2" in dwcp("backup", "verify", backup, "--data", old)
-        assert "not of 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
+        assert "not to 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
         said = dwcp("recover", "--data", old, "--to", third, code=4)
         assert "which is a quorum" in said
         dwcp("down", "--data", old)

@@ -129,8 +129,8 @@ class Replay:
             case BackupHead():
                 if (found := part.genesis.record.hash()) != self._genesis:
                     raise BackupError(
-                        f"it is of the cluster with genesis {found.hex()}, "
-                        f"not of {self._genesis.hex()}"
+                        f"it belongs to the cluster with genesis {found.hex()}, "
+                        f"not to {self._genesis.hex()}"
                     )
                 if part.checkpoint is not None:  # saves reading the state
                     self._check_start(batch_of(Entry(part.checkpoint.header, part.body)).stamp_ms)

@@ -206,7 +206,7 @@ class Genesis:
         if found.cluster_id.hex() != cluster_id:
             return f"it has cluster id {found.cluster_id.hex()}, not {cluster_id}"
         if (found.cluster, found.namespace) != (metadata.name, metadata.namespace):
-            return f"it is of {found.namespace}/{found.cluster}"
+            return f"it belongs to {found.namespace}/{found.cluster}"
         if any(not m.name.startswith(f"{metadata.name}-") for m in found.members):
             return "its members are different"
         return None

@@ -1,4 +1,4 @@
-"""What can go wrong with a local cluster; every message says what to do instead."""
+"""Errors of local clusters. Every message says what to do."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class NoSuchDirectoryError(LocalError):
 
 
 class NotADataDirectoryError(LocalError):
-    """The directory exists, but no cluster was made in it, or a newer version made it."""
+    """The directory exists, but it contains no cluster, or one from a newer version."""
 
 
 class AlreadyRunningError(LocalError):

@@ -97,11 +97,11 @@ class Layout:
         self.record = root / "genesis-record.msgpack"
         """The genesis record with the admin's signature, before members have signed."""
         self.origin = root / "origin.msgpack"
-        """Where the cluster's first state came from, when it did not begin empty."""
+        """Where the cluster's first state came from, if it was restored from a backup."""
         self.backup = root / "backup-path"
         """Holds the path of the backup that members take their first state from."""
         self.used_backup = root / "backup-path.used"
-        """What `backup` is called once every member has taken its state."""
+        """The new name of `backup` once every member has restored it."""
         self.genesis = root / "genesis.msgpack"
         """The genesis that every member has signed."""
         self.epochs = root / "epochs.msgpack"
@@ -141,7 +141,7 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     layout = Layout(path.absolute())
     if not path.exists():
         raise NoSuchDirectoryError(
-            f"no such data directory: {path}: make a cluster there with "
+            f"no such data directory: {path}: create a cluster there with "
             f"`dwcp up -f FILE --data {path}`, or name the right directory"
         )
     try:
@@ -149,7 +149,7 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     except (FileNotFoundError, NotADirectoryError):
         raise NotADataDirectoryError(
             f"{path} is not a data directory of dwcp (it has no cluster.json): "
-            "name the directory that `dwcp up --data` was given"
+            "use the directory that you passed to `dwcp up --data`"
         ) from None
     try:
         cluster = msgspec.json.decode(data, type=ClusterFile)
@@ -160,7 +160,7 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     if cluster.format != FORMAT:
         raise NotADataDirectoryError(
             f"{path} has format {cluster.format}, and this version of dwcp knows format {FORMAT}: "
-            "use the version that made it"
+            "use the version that created it"
         )
     return layout, cluster, load_manifest(layout.manifest)
 
@@ -187,7 +187,7 @@ class Lock:
 
     @classmethod
     def inherit(cls, fd: int) -> Lock:
-        """The lock that a parent process took and handed down."""
+        """The lock that was inherited from the parent process."""
         return cls(os.fdopen(fd, "ab"))
 
     def fileno(self) -> int:
@@ -200,7 +200,7 @@ class Lock:
 
 
 def prepare(path: Path, wanted: DWCPCluster) -> tuple[Layout, Lock]:
-    """Make the data directory, or apply the manifest to the one there; returns it locked.
+    """Create the data directory, or apply the manifest to the existing one, and lock it.
 
     Raises AlreadyRunningError, RefusedChangeError, NotADataDirectoryError.
     """
@@ -276,7 +276,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
 
 
 def apply(layout: Layout, wanted: DWCPCluster) -> int:
-    """Store another manifest for the cluster, which its supervisor follows; its generation.
+    """Store a new manifest for the supervisor to apply, and return its generation.
 
     As with `kubectl apply`, annotations that the manifest does not name stay. Raises
     RefusedChangeError.
@@ -338,7 +338,7 @@ class SupervisorFile(Struct, frozen=True):
 
 
 def read_supervisor(layout: Layout) -> SupervisorFile | None:
-    """The supervisor that wrote its file last; it need not run any more."""
+    """The most recent supervisor. It may no longer be running."""
     return read_process(layout.supervisor_file)
 
 

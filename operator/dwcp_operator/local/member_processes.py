@@ -1,4 +1,4 @@
-"""The members' processes of one cluster, with what restarts need to remember."""
+"""The members' processes of one cluster, and their restart counts."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class MemberProcesses:
         return False
 
     def stop_all(self) -> list[str]:
-        """Ask all members to stop, and kill those that take too long; the names that still run."""
+        """Ask all members to stop, and kill slow ones. Returns those that still run."""
         for name in list(self._runs):
             self.stop(name)
         return sorted(self.pids())

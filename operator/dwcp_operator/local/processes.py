@@ -2,7 +2,7 @@
 
 A process is a member's when its command line runs the replica on that member's volume. It is
 held as process id plus start time (psutil checks both before it signals), so that a process
-id that the kernel has given to somebody else is never signalled.
+id that the kernel has reused is never signalled.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ VERSION: Final = version("dwcp")
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 ALLOW_STRATEGIES: Final = "DWCP_ALLOW_TEST_STRATEGIES"
 REVISION: Final = "DWCP_REVISION"
-"""The variable that tells a later supervisor what the process was started from."""
+"""The variable that tells a later supervisor which revision the process runs."""
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 
 
 def member_command(layout: Layout, cluster: ClusterFile, member: MemberPorts) -> list[str]:
-    """The command that runs a member, without what only some starts need."""
+    """The command that runs a member, without optional arguments."""
     return [
         *(sys.executable, "-P", "-m", REPLICA_MODULE),
         *("--data", str(layout.volume(member.name))),
@@ -172,12 +172,12 @@ class MemberProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Its exit code, negative for a signal; None while it runs or when it is no child."""
+        """Its exit code, negative for a signal; None while it runs or if it is not our child."""
         return None if self._child is None else self._child.poll()
 
 
 def _revision(process: psutil.Process) -> str:
-    """What a process was started from, by its own environment."""
+    """The revision that a process runs, read from its environment."""
     try:
         return str(process.environ().get(REVISION, "unknown"))
     except psutil.Error:

@@ -1,4 +1,4 @@
-"""A local cluster that begins from a backup: the backup is checked before anything is made."""
+"""Verifies the backup from which a local cluster is restored, before anything is created."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ def origin_of(source: BackupSource) -> tuple[Path, Origin]:
         raise RefusedChangeError(f"{path} cannot be read: {error.strerror}") from None
     except BackupDamagedError as error:
         raise RefusedChangeError(
-            f"{path} does not hold: {error}. If it is encrypted, use `dwcp backup export` first"
+            f"{path} is not a valid backup: {error}. "
+            "If it is encrypted, use `dwcp backup export` first"
         ) from None
     except BackupFaultError as error:
-        raise RefusedChangeError(f"{path} does not hold: {error}") from None
+        raise RefusedChangeError(f"{path} is not a valid backup: {error}") from None
     assert found is not None, "a whole backup was read"
     if found.genesis.hex() != source.genesis_hash:
         raise RefusedChangeError(
-            f"{path} is of the cluster with genesis {found.genesis.hex()}, and "
+            f"{path} belongs to the cluster with genesis {found.genesis.hex()}, and "
             f"spec.bootstrap.backup.genesisHash says {source.genesis_hash}"
         )
     return path, msgspec.structs.replace(found, loss=source.accepted_loss)

@@ -27,7 +27,7 @@ from dwcp_operator.resource.cluster import ClusterStatus
 LOOK_S_BUSY: Final = 0.1
 LOOK_S_IDLE: Final = 0.5
 WRITE_S: Final = 1.0
-"""The status is written this often when only members' progress is new."""
+"""The status is written this often if only the members' progress has changed."""
 
 
 class Supervisor:
@@ -111,5 +111,5 @@ class Supervisor:
         self._gateway.stop()
         until = time.monotonic() + STOP_S_MAX + 1.0
         while (left := self._processes.stop_all()) and time.monotonic() < until:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)  # their exits are polled: adopted ones are no children
+            await asyncio.sleep(0.05)  # their exits are polled: adopted ones are not our children
         self._emit(f"still running: {', '.join(left)}" if left else "all members stopped")

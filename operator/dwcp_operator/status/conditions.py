@@ -1,6 +1,6 @@
 """The conditions of a cluster.
 
-What one member says about itself may be a lie, so conditions rest on f+1 verified reports that
+What one member says about itself may be a lie, so conditions are based on f+1 verified reports that
 agree. A condition keeps its transition time while its status stays the same.
 """
 
@@ -74,7 +74,7 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the conditions are computed from, and what several of them need."""
+    """The inputs from which the conditions are computed."""
 
     desired: Desired
     observed: Observed
@@ -242,12 +242,12 @@ def _degraded(seen: Situation) -> Verdict:
             Reason.ROLLED_BACK,
             (
                 f"a member did not come back with revision {seen.desired.rolling.failed}, and the "
-                "members run what they ran before: change the spec, or set the annotation "
+                "members were rolled back: change the spec, or set the annotation "
                 "dwcp.dev/restart to try again"
             ),
         )
     if not seen.begun:
-        return _degraded_at_birth(seen)
+        return _degraded_during_bootstrap(seen)
     if seen.sleeps:
         return "False", Reason.HIBERNATED, _ASLEEP
     if missing and _is_planned(seen, missing):
@@ -257,7 +257,7 @@ def _degraded(seen: Situation) -> Verdict:
     return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
 
 
-def _degraded_at_birth(seen: Situation) -> Verdict:
+def _degraded_during_bootstrap(seen: Situation) -> Verdict:
     """Name a member that never started, because it blocks the genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
@@ -267,7 +267,7 @@ def _degraded_at_birth(seen: Situation) -> Verdict:
     ]
     if late:
         what = f"{', '.join(late)} did not come up within {deadline_ms // 1000} s"
-        message = f"{what}, and all are needed to begin: the Pod or its log says why"
+        message = f"{what}, and a new cluster needs all members: check the Pod and its log"
         return "True", Reason.MEMBERS_NOT_READY, message
     return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
 
@@ -288,18 +288,18 @@ def _trouble(step: Step) -> tuple[Reason, str] | None:
             )
         case steps.ReportForeignVolume(member):
             return Reason.VOLUME_FOREIGN, (
-                f"the volume of {member} is not the one this cluster began with: put that one back"
+                f"the volume of {member} is not its original volume: put the original back"
             )
         case steps.ReportForeignGenesis(members):
             return Reason.GENESIS_CONFLICT, (
-                f"{', '.join(members)} hold different genesis records: these volumes are of "
-                "different clusters, keep those of one"
+                f"{', '.join(members)} hold different genesis records: these volumes belong to "
+                "different clusters, so keep only those of one cluster"
             )
         case steps.ReportRollFailed(member, revision):
             return Reason.ROLL_FAILED, (
                 f"{member} did not come back with revision {revision} in time, and no other member "
                 "is taken down for it: its log says why. Change the spec back or fix it; "
-                "spec.upgrade.rollback goes back by itself"
+                "spec.upgrade.rollback rolls back automatically"
             )
         case steps.ReportStopped(member, code):
             return Reason.MEMBER_STOPPED, (
@@ -337,8 +337,8 @@ def _byzantine_fault(seen: Situation) -> Verdict:
             "False",
             Reason.NO_LIES_TOLERATED,
             (
-                "spec.trust is Crash: no lies are tolerated. No member is proven to lie; one that "
-                "does can undo what was answered"
+                "spec.trust is Crash: no lies are tolerated. No member is proven to lie; a "
+                "lying member could undo acknowledged writes"
             ),
         )
     return "False", Reason.NO_EVIDENCE, "no member is proven to lie"

@@ -226,7 +226,7 @@ def test_members_at_different_checkpoints_do_not_mismatch() -> None:
     ("step", "reason", "help_"),
     [
         (ReportLostVolume("demo-1"), "VolumeLost", "Another member takes its place while"),
-        (ReportForeignVolume("demo-1"), "VolumeForeign", "put that one back"),
+        (ReportForeignVolume("demo-1"), "VolumeForeign", "put the original back"),
         (ReportStopped("demo-1", 78), "MemberStopped", "its log says"),
     ],
 )
