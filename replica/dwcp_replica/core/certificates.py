@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from dwcp.wire.peer import Certificate, DoubleVote, Header, VoteKind, VoteSig, vote_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
@@ -79,8 +81,7 @@ class Membership:
         return all(self.signed(vote.member, message, vote.sig) for vote in certificate.votes)
 
 
-@dataclass(frozen=True, slots=True)
-class Vote:
+class Vote(Struct, frozen=True):
     """A verified vote with its signature."""
 
     header: Header

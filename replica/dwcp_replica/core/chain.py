@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from msgspec import Struct
+
 from dwcp.wire.envelope import Batch, decode_batch
 from dwcp.wire.peer import Entry, Header
 from dwcp.wire.switch import Switch
 
 
-@dataclass(frozen=True, slots=True)
-class Point:
+class Point(Struct, frozen=True):
     """A position in a chain: an index, with the hash and the term of its entry."""
 
     index: int
@@ -23,8 +24,7 @@ class Point:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class Slot:
+class Slot(Struct, frozen=True):
     """An entry of the log, with values that are derived from it."""
 
     entry: Entry

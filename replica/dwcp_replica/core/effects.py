@@ -2,14 +2,16 @@
 
 The engine processes one input at a time and returns a `Ready`. The shell stores everything in
 `persist` on disk, in order. Only then does it send messages, execute entries and report events.
+
+Inputs and outputs are Structs, because creating a frozen dataclass takes several times as long.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import (
@@ -351,8 +353,7 @@ Event = (
 # --- outputs ---------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Outbound:
+class Outbound(Struct, frozen=True):
     """A message to one member, or to all others (EVERYONE). Ready explains `early`."""
 
     to: int
@@ -360,8 +361,7 @@ class Outbound:
     early: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ReadAnswer:
+class ReadAnswer(Struct, frozen=True):
     """The answer to a ReadIndex: read once `index` is executed.
 
     None: send the read through the log.
@@ -371,8 +371,7 @@ class ReadAnswer:
     index: int | None
 
 
-@dataclass(slots=True)
-class Ready:
+class Ready(Struct):
     """What the shell must do, in the order of the fields. It must wait until `persist` is on disk.
 
     - `send`: messages at the front that are marked as early may leave before `persist` is on disk,
@@ -406,8 +405,7 @@ class Ready:
 # --- inputs ----------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(Struct, frozen=True):
     """The current time.
 
     `now_ms` has any starting point and never goes back. `wall_ms` is Unix time.
@@ -417,23 +415,20 @@ class Tick:
     wall_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(Struct, frozen=True):
     """A decoded message, received over the authenticated connection of member `sender`."""
 
     sender: int
     message: PeerMessage
 
 
-@dataclass(frozen=True, slots=True)
-class Submit:
+class Submit(Struct, frozen=True):
     """A client's request. Its signature and client have already been checked."""
 
     envelope: Envelope
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(Struct, frozen=True):
     """The state machine has executed entries up to `index`. `state` is its digest at a checkpoint.
 
     A restart would continue from `saved`, so earlier entries are no longer needed for it. `due_ms`
@@ -446,36 +441,31 @@ class Applied:
     due_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Saved:
+class Saved(Struct, frozen=True):
     """A restart would continue from the state at `index`."""
 
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class TransferBegun:
+class TransferBegun(Struct, frozen=True):
     """The state is ready for the transfer of the checkpoint at `index`. Nothing is executed now."""
 
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class Restored:
+class Restored(Struct, frozen=True):
     """The state is now that of the checkpoint at `index`, and it is saved."""
 
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class HandOver:
+class HandOver(Struct, frozen=True):
     """Give up the lead: this replica is about to stop, or `to` would be faster."""
 
     to: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndex:
+class ReadIndex(Struct, frozen=True):
     """A read that does not go through the log (Raft under Crash trust; Ongaro 2014, section 6.4).
 
     `token` identifies it in the ReadAnswer. The answer comes when this replica has proven that it
@@ -485,15 +475,13 @@ class ReadIndex:
     token: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Learners:
+class Learners(Struct, frozen=True):
     """The replicas that receive entries but have no vote. Their numbers are above the members'."""
 
     numbers: frozenset[int]
 
 
-@dataclass(frozen=True, slots=True)
-class Order:
+class Order(Struct, frozen=True):
     """An order of the admin for the next epoch, not checked yet.
 
     With `learn`, it only allows its new members to fetch entries and state.
@@ -503,8 +491,7 @@ class Order:
     learn: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Alarm:
+class Alarm(Struct, frozen=True):
     """The shell asks to end the epoch (PANIC)."""
 
 

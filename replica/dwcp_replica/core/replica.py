@@ -257,12 +257,13 @@ class Replica:
     def _dispatch(self, event: Input | Preference) -> None:
         core = self._core
         match event:
-            case Tick(now_ms, wall_ms):
+            case Received():  # the most frequent events come first, and without slow patterns
+                self._receive(event.sender, event.message)
+            case Tick():
+                now_ms = event.now_ms
                 assert now_ms >= core.now_ms, f"time went back: {core.now_ms} -> {now_ms}"
-                core.now_ms, core.wall_ms = now_ms, wall_ms
+                core.now_ms, core.wall_ms = now_ms, event.wall_ms
                 self._tick()
-            case Received(sender, message):
-                self._receive(sender, message)
             case Submit(envelope):
                 has_state = core.transfer is None and not core.stateless
                 if has_state and core.pool.add(envelope, core.now_ms) and not self._is_idle:

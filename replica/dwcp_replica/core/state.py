@@ -205,19 +205,20 @@ class Core:
         self.phase = NEXT[now, step]
 
     @property
-    def active(self) -> bool:
+    def phase(self) -> EpochPhase:
+        """What this replica does in its epoch."""
+        return self._phase
+
+    @phase.setter
+    def phase(self, phase: EpochPhase) -> None:
+        # These are attributes, not properties, because every step reads them about 15 times.
+        self._phase = phase
+        self.active = phase is EpochPhase.ACTIVE
         """True while this replica takes part in the current view."""
-        return self.phase is EpochPhase.ACTIVE
-
-    @property
-    def sealed(self) -> bool:
+        self.sealed = phase in SEALED
         """True once the epoch has ended here."""
-        return self.phase in SEALED
-
-    @property
-    def waiting(self) -> bool:
+        self.waiting = phase in FETCHING
         """True while entries before the epoch, or the state, are being fetched."""
-        return self.phase in FETCHING
 
     # --- properties -----------------------------------------------------------------------
 
@@ -518,4 +519,6 @@ class Core:
     def timeout_ms(self) -> int:
         """The current request timeout. It doubles with every view change without progress."""
         base = self.record.parameters.request_timeout_ms
-        return int(min(base * 2 ** min(self.attempts, 10), max(base, 60_000)))
+        if not self.attempts:
+            return base
+        return min(base << min(self.attempts, 10), max(base, 60_000))

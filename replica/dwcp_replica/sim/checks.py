@@ -181,9 +181,9 @@ class Checker:
             start = self._records[message.epoch].start_index
             if self._reached.get(host.me, 0) < start:
                 self._fail(host, f"promise: READY in epoch {message.epoch} without its start state")
-        if isinstance(message, Prepare | Commit) and message.header.epoch:
+        if isinstance(message, (Prepare, Commit)) and message.header.epoch:
             self._holds_start(host, message.header.epoch)
-        if isinstance(message, Append | Appended):
+        if isinstance(message, (Append, Appended)):
             self._heartbeat(host, message)
         try:
             mute = host.disk.mute is not None

@@ -40,6 +40,7 @@ from dwcp_replica.core.epochs.messages import epoch_of
 from dwcp_replica.sim.ledger import BrokenPromiseError, Ledger, Place
 
 LOG_VOTES = Prepare | Commit | CheckpointVote | ViewChange | NewView | Vote | Append | Transfer
+SIGNED_IN_EPOCH = LOG_VOTES | SlotVote | SlotChange | Seal | EpochReady
 
 
 class Promises:
@@ -124,7 +125,7 @@ class Promises:
         epoch = epoch_of(message)
         if isinstance(message, LOG_VOTES) and epoch in self._sealed and not mute:
             raise BrokenPromiseError(f"signed {type(message).__name__} in sealed epoch {epoch}")
-        if isinstance(message, LOG_VOTES | SlotVote | SlotChange | Seal | EpochReady):
+        if isinstance(message, SIGNED_IN_EPOCH):
             self.spoke_in = max(self.spoke_in, epoch or 0)
         match message:
             case Seal():

@@ -9,6 +9,7 @@ import dwcp_replica
 from dwcp_replica.core.phase import FETCHING, NEXT, SEALED, EpochPhase, Step
 
 REPLICA = Path(dwcp_replica.__file__).parent
+DERIVED = ("core.active", "core.sealed", "core.waiting")
 
 
 def test_an_epoch_that_has_ended_never_continues() -> None:
@@ -37,6 +38,6 @@ def test_only_the_table_changes_the_phase() -> None:
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute)
         and isinstance(node.ctx, ast.Store)
-        and node.attr == "phase"
+        and (node.attr == "phase" or ast.unparse(node).endswith(DERIVED))
     }
     assert found == {"core/state.py"}
