@@ -66,8 +66,9 @@ test: setup-dev ## all tests that need only Python, including those with real pr
 	@$(MAKE) $(BOTH) REPORT=--durations=15
 
 .PHONY: test-waiting test-computing
+# Importing aiohttp parses the system's CA file twice, in every process. These tests don't need it.
 test-waiting: setup-dev
-	@$(PYTEST) $(addprefix --ignore=,$(COMPUTING))
+	@SSL_CERT_FILE=/dev/null $(PYTEST) $(addprefix --ignore=,$(COMPUTING))
 
 # At low priority, these use the processor while the others wait. They report when they are done.
 test-computing: setup-dev
