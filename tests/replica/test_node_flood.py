@@ -71,8 +71,15 @@ class Load:
             self.written += 1
 
 
-@pytest.mark.parametrize("protocol", ["pbft", "raft"])
-@pytest.mark.parametrize("strategy", ["flood-large", "flood-small"])
+@pytest.mark.parametrize(
+    ("strategy", "protocol"),
+    [
+        ("flood-large", "pbft"),
+        ("flood-small", "raft"),
+        pytest.param("flood-large", "raft", marks=pytest.mark.long),
+        pytest.param("flood-small", "pbft", marks=pytest.mark.long),
+    ],
+)
 @in_loop
 async def test_a_flood_costs_little(tmp_path: Path, strategy: str, protocol: Protocol) -> None:
     with Processes(tmp_path) as cluster:

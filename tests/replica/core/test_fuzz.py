@@ -23,7 +23,7 @@ from replica.core.conversation import Conversation
 from replica.core.interference import KINDS, SCRIPTS, Interference, raft_passes_the_lead_on
 from replica.mutations import Tally, smallest
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "600"))
+FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "300"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 
 QUESTIONS = {

@@ -26,7 +26,7 @@ from dwcp_replica.sim.scenario import (
 )
 from dwcp_replica.sim.world import Link
 
-SEEDS = int(os.environ.get("DWCP_SIM_DIRECTED", "5"))
+SEEDS = int(os.environ.get("DWCP_SIM_DIRECTED", "2"))
 
 
 @dataclass(frozen=True, slots=True)

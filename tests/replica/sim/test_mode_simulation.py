@@ -13,9 +13,10 @@ from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.mode_simulation import LIES, ModeSimulation, scenario
 
 JOURNEY = ((1, Mode.DATACENTER), (25, Mode.HYBRID), (120, Mode.INTERNET), (1, Mode.DATACENTER))
-SMALL = [(4, seed) for seed in range(3)]
-LARGE = [
-    pytest.param(n, n, marks=pytest.mark.slow if n == 7 else pytest.mark.long) for n in (7, 10, 13)
+FEW = [(4, 0), pytest.param(7, 7, marks=pytest.mark.slow)]
+MORE = [
+    pytest.param(n, seed, marks=pytest.mark.long)
+    for n, seed in ((4, 1), (4, 2), (10, 10), (13, 13))
 ]
 
 
@@ -24,7 +25,7 @@ def lies_of(n: int, seed: int) -> dict[int, str]:
     return {m: dice.choice(sorted(LIES)) for m in dice.sample(range(n), faults(n))}
 
 
-@pytest.mark.parametrize(("n", "seed"), [*SMALL, *LARGE])
+@pytest.mark.parametrize(("n", "seed"), [*FEW, *MORE])
 def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> None:
     """Round trips of 1, 25, 120 and 1 ms: one switch each, and every promise is kept."""
     lies = lies_of(n, seed)

@@ -48,7 +48,7 @@ FREQUENT = {
 
 
 @pytest.mark.parametrize(
-    "first", [1, 41, *(pytest.param(f, marks=pytest.mark.long) for f in range(100, 400, 25))]
+    "first", [1, *(pytest.param(f, marks=pytest.mark.long) for f in (41, *range(100, 400, 25)))]
 )
 def test_fixed_seeds(first: int) -> None:
     REACHED.clear()
