@@ -22,6 +22,8 @@ Take = Callable[[bytes], Awaitable[None] | None]
 
 IDLE_FRAMES_MAX: Final = 1000
 """Frames without a receiver, such as pings, between two checks. A flood would block the loop."""
+HELLO_BYTES_MAX: Final = 512
+"""The limit for a connection's first frame."""
 PING_AFTER: Final = 2
 """The number of checks after which a silent connection is pinged."""
 _WHOLE: Final = 0x80
@@ -72,7 +74,7 @@ class FrameReader:
     """Cuts a stream of bytes into the frames of a client: at most `size_max` bytes each."""
 
     def __init__(self, size_max: int) -> None:
-        self._size_max = size_max
+        self.size_max = size_max
         self._data: bytes | bytearray = b""
         self._at = 0
 
@@ -100,7 +102,7 @@ class FrameReader:
             if len(data) < start:
                 return None
             size = int.from_bytes(data[at + 2 : start])
-        if size > self._size_max:
+        if size > self.size_max:
             raise FrameError(WSCloseCode.MESSAGE_TOO_BIG, "oversize")
         if not first & _WHOLE or not second & _MASKED:
             raise FrameError(WSCloseCode.PROTOCOL_ERROR, "malformed-frame")
@@ -115,14 +117,16 @@ class FrameReader:
 class FrameSocket(asyncio.Protocol):
     """The server's side of a WebSocket: takes over a transport from aiohttp's protocol.
 
-    `receive` gives the first frame, `serve` passes on those that follow.
+    `receive` gives the first frame, `serve` passes on those that follow. The first frame proves who
+    the peer is, so it has its own small limit, and nothing more is read until `serve` is called.
     """
 
     def __init__(self, transport: asyncio.Transport, size_max: int, heartbeat_s: float) -> None:
         loop = asyncio.get_running_loop()
         self._transport = transport
         self._before = transport.get_protocol()
-        self._reader = FrameReader(size_max)
+        self._size_max = size_max
+        self._reader = FrameReader(HELLO_BYTES_MAX)
         self._take: Take | None = None
         self._said_close = False
         self._waits: asyncio.Future[None] | None = None
@@ -160,6 +164,7 @@ class FrameSocket(asyncio.Protocol):
 
     async def serve(self, take: Take) -> None:
         """Pass on every frame until the connection ends. Raises FrameError and what `take` does."""
+        self._reader.size_max = self._size_max
         self._begin(take)
         await asyncio.shield(self._ended)
 
@@ -183,6 +188,8 @@ class FrameSocket(asyncio.Protocol):
 
     def _begin(self, take: Take) -> None:
         self._take = take
+        if self._waits is None and not self._transport.is_closing():
+            self._transport.resume_reading()
         self._pass_on()
 
     def _pass_on(self) -> None:
@@ -269,6 +276,10 @@ class FrameSocket(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """See asyncio.Protocol."""
         self._silent = 0
+        if self._ended.done():
+            return
+        if self._take is None and not self._transport.is_closing():
+            self._transport.pause_reading()  # or the buffer would grow until `_begin`
         self._reader.feed(data)
         self._pass_on()
 

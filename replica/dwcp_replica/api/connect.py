@@ -35,9 +35,8 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
-from dwcp_replica.frames import FrameError, FrameSocket
+from dwcp_replica.frames import HELLO_BYTES_MAX, FrameError, FrameSocket
 
-HELLO_BYTES_MAX: Final = 512
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 20.0
 CONNECTIONS_MAX: Final = 4096
@@ -225,6 +224,9 @@ async def _greet(service: ClientService, socket: FrameSocket, *, traces: bool) -
         frame = await socket.receive(HELLO_TIMEOUT_S)
     except TimeoutError:
         raise HelloError("hello-timeout") from None
-    except (ConnectionError, FrameError):
+    except ConnectionError:
         raise HelloError("hello-missing") from None
+    except FrameError as error:
+        too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
+        raise HelloError("hello-oversize" if too_large else "hello-missing") from None
     return check_hello(service, hello, frame)

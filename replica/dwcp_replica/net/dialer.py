@@ -17,10 +17,9 @@ from aiohttp import ClientWebSocketResponse, WSMsgType
 from dwcp.wire.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.core.modes.meter import TcpSample
-from dwcp_replica.frames import encode_frames
+from dwcp_replica.frames import HELLO_BYTES_MAX, encode_frames
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import (
-    HELLO_BYTES_MAX,
     HELLO_TIMEOUT_S,
     PEER_PATH,
     HelloError,

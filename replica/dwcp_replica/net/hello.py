@@ -22,7 +22,6 @@ from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.signing import Scope, Signer, Verifier
 
 PEER_PATH: Final = "/dwcp/v1/peer"
-HELLO_BYTES_MAX: Final = 512
 HELLO_TIMEOUT_S: Final = 5.0
 
 
@@ -105,8 +104,6 @@ def check(
     frame: bytes,
 ) -> tuple[int, int]:
     """The dialer's number, by its key, and the version to speak with it. Raises HelloError."""
-    if len(frame) > HELLO_BYTES_MAX:
-        raise HelloError("hello-oversize")
     try:
         hello = _decode_hello(frame)
     except (msgspec.DecodeError, RecursionError):

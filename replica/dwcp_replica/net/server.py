@@ -174,9 +174,8 @@ class PeerServer:
         except ConnectionError:
             raise HelloError("hello-missing") from None
         except FrameError as error:
-            if error.code == WSCloseCode.MESSAGE_TOO_BIG:
-                raise
-            raise HelloError("hello-missing") from None
+            too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
+            raise HelloError("hello-oversize" if too_large else "hello-missing") from None
         roster = self._roster
         return check(roster.local, roster.number_of, self._verifier, nonce, hello)
 

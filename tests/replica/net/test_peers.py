@@ -199,7 +199,6 @@ def _hello_with(pair: Pair, **fields: int | bytes) -> bytes:
         (lambda pair: _hello_with(pair, epoch=1), "hello-signature"),
         (lambda pair: b"\xc1", "hello-malformed"),
         (lambda pair: bytes(600), "hello-oversize"),
-        (lambda pair: bytes(MAX_FRAME_BYTES + 1), "oversize"),
         (lambda pair: "hello", "hello-missing"),
     ],
 )
@@ -208,7 +207,7 @@ def test_a_wrong_hello_is_counted_and_closed(pair: Pair, frame: object, reason: 
         assert callable(frame)
         async with pair.listener() as listener:
             code = await _hello(pair, frame(pair))
-            assert code in (CLOSED_EARLY if reason == "oversize" else (1008,))
+            assert code == 1008
             assert listener.seen.refused == {reason: 1}
             assert not listener.server.connected(1)
 

@@ -1,14 +1,16 @@
-"""Strangers who hold connections open must not keep members out."""
+"""Strangers must not keep members out, or make them hold much memory."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+from dwcp_replica.frames import HELLO_BYTES_MAX, FrameSocket, encode_frames
 from dwcp_replica.net.hello import PEER_PATH
 from dwcp_replica.net.server import STRANGERS_MAX
 from dwcp_replica.net.tls import client_context
@@ -36,5 +38,48 @@ def test_strangers_do_not_keep_a_member_out(
                 strangers.push_async_callback(ws.close)
             async with Dialing(pair.client):
                 await until(lambda: listener.server.connected(1), what="the member")
+
+    asyncio.run(run())
+
+
+def test_a_large_first_frame_is_refused_by_its_header(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)
+    pair = Pair(tmp_path)
+
+    async def run() -> None:
+        url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
+        async with (
+            pair.listener() as listener,
+            aiohttp.ClientSession() as session,
+            session.ws_connect(url, ssl=client_context()) as ws,
+        ):
+            await ws.receive_bytes(timeout=5)
+            unfinished = encode_frames([bytes(HELLO_BYTES_MAX + 1)], masked=True)[:-1]
+            ws._writer.transport.write(unfinished)
+            await until(lambda: listener.seen.refused["hello-oversize"], what="the refusal")
+
+    asyncio.run(run())
+
+
+def test_nothing_is_read_between_the_first_frame_and_serving() -> None:
+    """A member can stretch that time: its older connection has half a second to close."""
+    frames = [b"hello", *[bytes(100_000)] * 40]
+
+    async def run() -> None:
+        ours, theirs = socket.socketpair()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, ours)
+        sender, _ = await loop.connect_accepted_socket(asyncio.Protocol, theirs)
+        served = FrameSocket(transport, 100_000, 60.0)
+        sender.write(encode_frames(frames, masked=True))
+        taken = [await served.receive(5.0)]
+        await until(lambda: not transport.is_reading(), what="a pause")
+        assert sender.get_write_buffer_size() > 0
+        serving = asyncio.create_task(served.serve(taken.append))
+        await until(lambda: taken == frames, what="all frames")
+        sender.close()
+        await serving
 
     asyncio.run(run())
