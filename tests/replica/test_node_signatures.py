@@ -14,14 +14,19 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.envelope import Batch, Envelope, batch_digest, envelope_signing_bytes
 from dwcp.wire.peer import Commit, Entry, Forward, Header, Prepare, PrePrepare, Status
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, start_hash
+from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received, Tick
 from dwcp_replica.core.replica import Replica
+from dwcp_replica.net import throttle
+from dwcp_replica.node.inbox import Inbox
+from dwcp_replica.node.intake import Intake
 from dwcp_replica.node.signatures import (
     INLINE_CHECKS_MAX,
     Check,
     SignatureFinder,
     SignatureGate,
 )
+from dwcp_replica.store import Store
 from replica.wait import in_loop
 
 SIGNERS = [Ed25519Signer(bytes([n + 1]) * 32) for n in range(4)]
@@ -200,3 +205,23 @@ def test_strangers_are_not_worth_a_question() -> None:
     assert QUESTIONS.message(status) == []
     header = _pre_prepare(1).entry.header
     assert QUESTIONS.message(Prepare(header, 9, bytes(64))) == []
+
+
+@pytest.mark.parametrize(("sender", "is_paused"), [(0, False), (2, True)])
+@in_loop
+async def test_signature_checks_count_towards_the_share_of_all_but_the_leader(
+    monkeypatch: pytest.MonkeyPatch, sender: int, *, is_paused: bool
+) -> None:
+    monkeypatch.setattr(throttle, "BURST_S", 0.005)  # enough for the bytes, but not for the checks
+    monkeypatch.setattr(throttle, "SHARE", 1e-9)
+    monkeypatch.setattr(throttle, "PAUSE_S_MAX", 0.001)
+    message = _pre_prepare(200)
+    size_bytes = len(message.entry.body)
+    async with _gate(Ed25519Verifier()) as gate:
+        parts = gate, Inbox(), Store(GENESIS), ReplicaMetrics()
+        intake = Intake(GENESIS, GENESIS, *parts, leads=lambda member: member == 0)
+        assert intake.receive(sender, message, size_bytes) is None
+        pause = intake.receive(sender, message, size_bytes)
+        assert (pause is not None) == is_paused
+        if pause is not None:
+            await pause

@@ -27,6 +27,8 @@ SYNC_S: Final = 0.00002
 
 Honest members send a whole window of them at once, and their votes wait behind it.
 """
+CHECK_S: Final = 0.00005
+"""About what it takes to check one signature."""
 PAUSE_S_MAX: Final = 1.0
 FORGER_S: Final = 5.0
 """How long a member is treated as a forger after an invalid signature."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -12,11 +12,11 @@ import msgspec
 
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.epochs import FetchValue
-from dwcp.wire.peer import Forward, PeerMessage
+from dwcp.wire.peer import Append, Forward, PeerMessage, PrePrepare
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received
-from dwcp_replica.net.throttle import Throttle
+from dwcp_replica.net.throttle import CHECK_S, Throttle
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
 from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
 from dwcp_replica.store import Store
@@ -28,7 +28,8 @@ FETCH_VALUE_EVERY_S: Final = 0.1
 class Intake:
     """Brings messages to the engine's inbox, in order for each sender.
 
-    While a message has to wait, its sender's connection isn't read.
+    While a message has to wait, its sender's connection isn't read. `leads` says whether a sender
+    is the current leader.
     """
 
     def __init__(
@@ -39,12 +40,14 @@ class Intake:
         inbox: Inbox,
         store: Store,
         metrics: ReplicaMetrics,
+        leads: Callable[[int], bool],
     ) -> None:
         self._genesis = genesis
         self._gate = gate
         self._inbox = inbox
         self._store = store
         self._metrics = metrics
+        self._leads = leads
         self._throttle = Throttle()
         self._fetch_value_s: dict[int, float] = {}
         self.enter(record)
@@ -86,7 +89,11 @@ class Intake:
             self._pass_on(sender, message, held)
             return
         checks = self._questions.message(message)
-        self._gate.push_message(checks, partial(self._pass_on, sender, message, held), sender)
+        pass_on = partial(self._pass_on, sender, message, held)
+        count = self._gate.push_message(checks, pass_on, sender)
+        # the leader's entries carry the signatures of all clients, which may exceed any share
+        if not (isinstance(message, PrePrepare | Append) and self._leads(sender)):
+            self._throttle.charge(sender, count * CHECK_S, time.monotonic())
 
     def _pass_on(self, sender: int, message: PeerMessage, held: tuple[int, int]) -> None:
         if isinstance(message, Forward):

@@ -136,7 +136,9 @@ class RunningReplica:
         self.engine = Engine(
             found.core, store, found.checkpoints, found.journal, self.compactor, self, metrics
         )
-        self._intake = Intake(genesis, self.record, self._gate, self.engine.inbox, store, metrics)
+        self._intake = Intake(
+            genesis, self.record, self._gate, self.engine.inbox, store, metrics, self._leads
+        )
         self.engine.serve(self.record)
         self.pulse = Pulse(self.engine)
         self.replay_upto = self.engine.standing.final
@@ -433,6 +435,9 @@ class RunningReplica:
             self.supervisor.guard("documents", self.documents.receive)(sender, message, size_bytes)
             return None
         return self._intake.receive(sender, message, size_bytes)
+
+    def _leads(self, sender: int) -> bool:
+        return sender == self._place(self.record.primary(self.engine.view))
 
     # --- engine.Effects -------------------------------------------------------------------------
 

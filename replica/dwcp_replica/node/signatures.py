@@ -234,17 +234,18 @@ class SignatureGate:
         """The number of waiting messages from one sender."""
         return len(self._queues.get(sender, ())) + self._checking[sender]
 
-    def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> None:
+    def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
 
         With few signatures, `then` is called immediately and the core checks them. The core skips
-        messages that arrive too late to matter.
+        messages that arrive too late to matter. Returns the number of signatures that are new here.
         """
         unknown = self._unknown(checks)
         if self._is_quick(sender, unknown):
             then()
         else:
             self._wait(sender, unknown, lambda _good: then())
+        return len(unknown)
 
     def push_envelope(self, check: Check, then: Callable[[bool], None]) -> None:
         """Call `then`, now or later, with whether a client's signature is valid."""
