@@ -186,12 +186,14 @@ async def test_a_member_cannot_claim_signatures_without_end(
         member, _ = member_at(tmp_path / "documents.db", threads)
         tasks = [asyncio.create_task(part()) for part in member.parts()]
         await member.submit(OPERATIONS)
-        answers = []
         for peer in (1, 2):
             member.connected(peer)
             for _ in range(10):
                 member.receive(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
             await until(lambda: not member.budget.bytes, what="an empty queue")
+        monkeypatch.undo()  # or sending would be over its share, too
+        answers = []
+        for peer in (1, 2):
             frames = iter(partial(member.say, peer), None)
             answers.append(sum(isinstance(decode_frame(frame), Receipts) for frame in frames))
         for task in tasks:
@@ -199,3 +201,60 @@ async def test_a_member_cannot_claim_signatures_without_end(
         await asyncio.wait(tasks)
         member.close()
     assert answers == [1, 1]
+
+
+class Woken(list[int]):
+    """The members whose connections were told to send."""
+
+    def wake(self, member: int) -> None:
+        self.append(member)
+
+
+@in_loop
+async def test_a_member_cannot_download_without_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(throttle, "BURST_S", 1e-9)  # one frame uses up the share
+    monkeypatch.setattr(throttle, "SHARE", 1e-12)
+    with ThreadPoolExecutor(1) as threads:
+        member, _ = member_at(tmp_path / "documents.db", threads)
+        for peer in (1, 2):
+            member.connected(peer)
+        tasks = [asyncio.create_task(part()) for part in member.parts()]
+        for peer in (1, 2):
+            member.receive(peer, FROM_CLIENTS["ImageAsk"], 50)  # type: ignore[arg-type]
+        await until(lambda: not member.budget.bytes, what="an empty queue")
+        member.wakes(woken := Woken())
+        assert [len(list(iter(partial(member.say, peer), None))) for peer in (1, 2)] == [1, 1]
+        await until(lambda: {1, 2} <= set(woken), what="another try")
+        monkeypatch.undo()
+        await until(lambda: member.say(1), what="the next frame")
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        member.close()
+
+
+@in_loop
+async def test_a_member_cannot_have_false_operations_checked_without_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one false operation uses up the share
+    monkeypatch.setattr(throttle, "SHARE", 1e-9)
+    replace = msgspec.structs.replace
+    forged = replace(FULL, operations=(replace(OPERATIONS[0], sig=bytes(64)),))
+    with ThreadPoolExecutor(1) as threads:
+        member, gate = member_at(tmp_path / "documents.db", threads)
+        tasks = [asyncio.create_task(part()) for part in (*member.parts(), gate.run)]
+        for peer, message in ((1, forged), (2, FULL)):
+            member.connected(peer)
+            for _ in range(5):
+                member.receive(peer, message, 1000)
+                await until(lambda: not member.budget.bytes, what="an empty queue")
+        counts = member.gossip.exchanges.counts
+        assert (counts["signature"], counts["dropped"]) == (1, 4)
+        assert member.store.document("notes").view() == NOTES.view()
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        member.close()

@@ -66,7 +66,7 @@ from dwcp_replica.core.budget import Budget
 from dwcp_replica.durable import DiskFailure, ForeignDirectory
 from dwcp_replica.gossip import Gossip
 from dwcp_replica.gossip.core import CLIENTS
-from dwcp_replica.net.throttle import Throttle
+from dwcp_replica.net.throttle import BYTE_S, CHECK_S, Throttle
 from dwcp_replica.node.quotas import Quotas
 from dwcp_replica.node.receipt_waiters import ReceiptWaiters
 from dwcp_replica.node.signatures import SignatureGate
@@ -139,6 +139,10 @@ class MemberDocuments:
         self._worked = asyncio.Event()
         self.budget = Budget(1)
         self._throttle = Throttle()
+        self._sending = Throttle()
+        self._wasted = Throttle()
+        """Counts the signature checks of operations that could not be applied."""
+        self._held_back: set[Link] = set()
         self._controls: Counter[Link] = Counter()
         self._unsaved: deque[tuple[str, Operation]] = deque()
         self._pending: set[bytes] = set()
@@ -198,8 +202,20 @@ class MemberDocuments:
         self.gossip.disconnect(member)
 
     def say(self, member: int) -> bytes | None:
-        """See SecondLane; for a client's connection too."""
-        return self.gossip.say(member, _now_ms())
+        """See SecondLane; for a client's connection too.
+
+        A member decides how much it downloads, so sending counts towards its share.
+        """
+        if member >= CLIENTS:
+            return self.gossip.say(member, _now_ms())
+        if _is_over_share(self._sending, member):
+            self._held_back.add(member)
+            return None
+        began_s = time.thread_time()
+        frame = self.gossip.say(member, _now_ms())
+        cost_s = time.thread_time() - began_s + len(frame or b"") * BYTE_S
+        self._sending.charge(member, cost_s, time.monotonic())
+        return frame
 
     def met(self, member: int) -> None:
         """This member has reconnected to us."""
@@ -215,7 +231,7 @@ class MemberDocuments:
                 self.budget.charge(link, size_bytes)
                 self._put(link, message, size_bytes)
             return
-        if is_full:
+        if is_full or (link < CLIENTS and _is_over_share(self._wasted, link)):
             self._metrics.gossip_dropped.inc()
             self.gossip.exchanges.dropped(link, size_bytes)
             return
@@ -407,7 +423,7 @@ class MemberDocuments:
 
         Dropping is safe: clients repeat their claims, and members their rounds.
         """
-        if self._throttle.charge(member, 0.0, time.monotonic()):
+        if _is_over_share(self._throttle, member):
             self._metrics.gossip_dropped.inc()
             return
         began_s = time.thread_time()
@@ -418,7 +434,12 @@ class MemberDocuments:
         self._throttle.charge(member, time.thread_time() - began_s, time.monotonic())
 
     def _hear(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
-        self._keep(self.gossip.receive(link, message, size_bytes, _now_ms()))
+        heard = self.gossip.receive(link, message, size_bytes, _now_ms())
+        self._keep(heard)
+        if link < CLIENTS and len(heard.applied) < len(message.operations):
+            graph = self.store.find(message.document).graph
+            count = sum(operation.hash() not in graph for operation in message.operations)
+            self._wasted.charge(link, count * CHECK_S, time.monotonic())
 
     def _keep(self, heard: Heard) -> None:
         """Schedule the applied operations for saving."""
@@ -504,6 +525,8 @@ class MemberDocuments:
     async def _tick_forever(self) -> None:
         while True:
             self.gossip.tick(_now_ms())
+            while self._held_back:
+                self._wake(self._held_back.pop())
             leveled = self.gossip.exchanges.leveled_ms
             while leveled:
                 self._metrics.synced(leveled.popleft() / 1000)
@@ -515,6 +538,10 @@ class MemberDocuments:
                 self._wakes.wake(link)
         elif link in self._sinks:
             self._sinks[link].wake()
+
+
+def _is_over_share(throttle: Throttle, member: Link) -> bool:
+    return throttle.charge(member, 0.0, time.monotonic()) > 0
 
 
 def _done(future: asyncio.Future[None]) -> None:
