@@ -26,6 +26,8 @@ __all__ = ["News", "Watch", "Watches"]
 
 EVENTS_WAITING_MAX: Final = 1000
 """A watch pauses while this many events wait for its consumer."""
+FORGIVE_S: Final = 1.0
+"""The period in which each member's empty pages are limited."""
 
 
 class Watch:
@@ -152,6 +154,7 @@ class Watches:
         self._send = send
         self._on_lie = on_lie
         self._watches: dict[Watch, None] = {}
+        self._forgiving: asyncio.TimerHandle | None = None
 
     def add(self, watch: Watch) -> None:
         """Begin a watch."""
@@ -199,6 +202,8 @@ class Watches:
         if isinstance(message, Busy):
             later_s = max(100, min(message.retry_after_ms, 5000)) / 1000
             asyncio.get_running_loop().call_later(later_s, self._retry)
+        elif self._forgiving is None:
+            self._forgiving = asyncio.get_running_loop().call_later(FORGIVE_S, self._forgive)
         self._obey()
 
     def fail(self, failure: errors.DWCPError) -> None:
@@ -209,6 +214,11 @@ class Watches:
 
     def _retry(self) -> None:
         self.core.retry()
+        self._obey()
+
+    def _forgive(self) -> None:
+        self._forgiving = None
+        self.core.forgive()
         self._obey()
 
     def _obey(self) -> None:

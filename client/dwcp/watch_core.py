@@ -20,7 +20,8 @@ remaining members still count, because epochs share one history. Reports of remo
 dropped. All members are asked again, because answers from an unknown epoch were discarded.
 
 A member is pulled only while few of its events await confirmation, and while the consumer keeps up.
-This limits a watch's memory.
+This limits a watch's memory. Empty pages use none, so they are counted instead: a member that has
+sent too many is not pulled until the shell calls `forgive`.
 
 Sans-IO, as session.py.
 """
@@ -51,6 +52,8 @@ AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for one member's unconfirmed claims. Above it, the member is not pulled."""
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. Larger claims are rejected."""
+EMPTY_PAGES_MAX: Final = 128
+"""The empty pages that a member may send between two calls of `forgive`, plus one per watch."""
 
 Told = tuple[int, bytes]
 """A revision and its events as encoded."""
@@ -144,6 +147,8 @@ class WatchCore:
         self._connected: set[int] = set()
         self._watches: dict[int, _Watch] = {}
         self._asked: dict[tuple[int, bytes], _Watch] = {}
+        self._empty_pages: Counter[int] = Counter()
+        self._resting: set[int] = set()
         self._next = 1
         self._out = WatchOutput()
 
@@ -231,6 +236,14 @@ class WatchCore:
         for watch in self._watches.values():
             self._pull_all(watch)
 
+    def forgive(self) -> None:
+        """Reset the counts of empty pages, and pull from the members that had sent too many."""
+        self._empty_pages.clear()
+        resting, self._resting = sorted(self._resting & self._connected), set()
+        for member in resting:
+            for watch in self._watches.values():
+                self._pull(watch, member)
+
     def is_mine(self, member: int, request: bytes) -> bool:
         """True if the request is a pull that was sent to this member."""
         return (member, request) in self._asked
@@ -284,6 +297,7 @@ class WatchCore:
         if (
             watch.paused
             or member in self.lies
+            or (member in self._resting and not prompt)
             or member not in self._connected
             or claims.asked is not None
             or claims.compact_revision
@@ -340,6 +354,10 @@ class WatchCore:
         problem = _fault(watch, claims, page, events)
         if problem is not None:
             return self._convict(member, problem)
+        if not events and not claims.prompt:
+            self._empty_pages[member] += 1
+            if self._empty_pages[member] > EMPTY_PAGES_MAX + len(self._watches):
+                self._resting.add(member)
         for event in events:
             revision = event.kv.mod_revision
             if claims.part and claims.part[0].kv.mod_revision != revision:

@@ -9,7 +9,7 @@ import msgspec
 
 from client.members import Members
 from dwcp.identity import Ed25519Signer
-from dwcp.watch_core import Delivery, WatchCore
+from dwcp.watch_core import EMPTY_PAGES_MAX, Delivery, WatchCore
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.peer import VoteSig
@@ -225,3 +225,20 @@ def test_a_wrong_previous_value_is_a_lie() -> None:
     assert not world.tell_events(1, asked[1], changed(b"k"))
     assert world.tell_events(2, asked[2], changed(b"k"))
     assert world.core.lies.keys() == {0}
+
+
+def test_empty_pages_do_not_keep_a_watch_busy() -> None:
+    world = Watching()
+    pulls = world.pulls()
+    pull, pages = pulls[3], 0
+    while pages < 10 * EMPTY_PAGES_MAX:
+        pages += 1
+        world.tell_events(3, pull, upto=(1, LAST))
+        if 3 not in world.asked:
+            break
+        pull = world.asked[3]
+    assert pages == EMPTY_PAGES_MAX + 2
+    world.tell(0, pulls[0])
+    assert world.tell(1, pulls[1]), "the others are heard as always"
+    world.core.forgive()
+    assert set(world.pulls()) == {3}

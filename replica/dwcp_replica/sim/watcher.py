@@ -75,6 +75,7 @@ class Watcher:
     def _reconnect(self) -> None:
         """Reconnect to all members. Requests from before are lost with the connection."""
         self._enter()
+        self._core.forgive()
         for host in self._hosts:
             place = self._place(host.identity)
             if place is not None:
