@@ -42,6 +42,8 @@ class ImageDownload:
         if not part.data or len(self._got) > part.total:
             raise WrongImage
         if len(self._got) < part.total:
+            if len(part.data) < IMAGE_PART_BYTES:
+                raise WrongImage  # with single bytes, a liar could make a download last forever
             return None
         if image_digest(bytes(self._got)) != self._image:
             raise WrongImage

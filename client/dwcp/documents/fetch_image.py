@@ -1,11 +1,17 @@
-"""Downloads an agreed image in parts, from any source (dwcp.crdt.image_transfer)."""
+"""Downloads an agreed image in parts, from any source (dwcp.crdt.image_transfer).
+
+All sources are asked for the first part at once. The download continues with the one that answers
+first, so a source that hangs delays nothing.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
+from dwcp.ask import as_answered
 from dwcp.crdt.image_transfer import ImageDownload, WrongImage
 from dwcp.wire.gossip import ImageAsk, ImagePart
 
@@ -14,49 +20,38 @@ PART_S: Final = 5.0
 
 
 class ImageFetcher:
-    """Downloads one image at a time. `tell` sends a message to a source."""
+    """Downloads images. `tell` sends a message to a source."""
 
     def __init__(self, tell: Callable[[int, ImageAsk], None]) -> None:
         self._tell = tell
-        self._now: tuple[int, ImageDownload, asyncio.Future[bytes]] | None = None
+        self._asked: dict[tuple[int, ImageAsk], asyncio.Future[ImagePart]] = {}
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
         """The image from the first source that has it; None when none does."""
-        for source in sources:
-            fetching = ImageDownload(document, image)
-            whole: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-            self._now = source, fetching, whole
-            self._tell(source, fetching.ask())
-            try:
-                return await _whole(fetching, whole)
-            except (WrongImage, TimeoutError):
-                continue
-            finally:
-                self._now = None
+        first = ImageDownload(document, image).ask()
+        async with as_answered(self._ask(source, first) for source in sources) as answers:
+            for answer in answers:
+                download = ImageDownload(document, image)
+                source, part = await answer
+                with suppress(WrongImage):
+                    while part is not None:
+                        if (whole := download.take(part)) is not None:
+                            return whole
+                        _, part = await self._ask(source, download.ask())
         return None
 
     def take(self, source: int, part: ImagePart) -> None:
         """Handle a received part. Unexpected parts are dropped."""
-        if self._now is None or self._now[0] != source or self._now[2].done():
-            return
-        _, fetching, whole = self._now
-        before = fetching.ask()
+        answer = self._asked.get((source, ImageAsk(part.document, part.image, part.offset)))
+        if answer is not None and not answer.done():
+            answer.set_result(part)
+
+    async def _ask(self, source: int, ask: ImageAsk) -> tuple[int, ImagePart | None]:
+        """The source and its answer, which is None if it takes too long."""
+        answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
         try:
-            image = fetching.take(part)
-        except WrongImage as error:
-            whole.set_exception(error)
-            return
-        if image is not None:
-            whole.set_result(image)
-        elif fetching.ask() != before:
-            self._tell(source, fetching.ask())
-
-
-async def _whole(fetching: ImageDownload, whole: asyncio.Future[bytes]) -> bytes:
-    """Wait as long as parts keep arriving. Raises TimeoutError, WrongImage."""
-    while not whole.done():
-        before = fetching.ask().offset
-        await asyncio.wait((whole,), timeout=PART_S)
-        if not whole.done() and fetching.ask().offset == before:
-            raise TimeoutError
-    return whole.result()
+            self._tell(source, ask)
+            await asyncio.wait((answer,), timeout=PART_S)
+        finally:
+            self._asked.pop((source, ask), None)
+        return source, answer.result() if answer.done() else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import combinations
 from random import Random
 
@@ -13,8 +14,9 @@ from dwcp.crdt import Store
 from dwcp.crdt.frontier import candidate, strands
 from dwcp.crdt.graph import Graph
 from dwcp.crdt.image_transfer import ImageDownload, Images, WrongImage
+from dwcp.documents import fetch_image
 from dwcp.wire.frontiers import image_digest
-from dwcp.wire.gossip import IMAGE_PART_BYTES, ImagePart
+from dwcp.wire.gossip import IMAGE_PART_BYTES, ImageAsk, ImagePart
 
 IMAGE = Random(1).randbytes(3 * IMAGE_PART_BYTES + 5)
 DIGEST = image_digest(IMAGE)
@@ -96,6 +98,7 @@ def test_an_image_comes_in_parts_each_asked_for() -> None:
         ImagePart("notes", DIGEST, 0, 0, b""),
         ImagePart("notes", DIGEST, 0, 5, b"longer than said"),
         ImagePart("notes", DIGEST, 0, 7, b"another"),
+        ImagePart("notes", DIGEST, 0, len(IMAGE), IMAGE[:1]),
     ],
 )
 def test_what_is_not_the_agreed_image_is_thrown_away(lie: ImagePart) -> None:
@@ -115,3 +118,19 @@ def test_a_document_serves_the_image_on_which_it_stands_and_no_other() -> None:
     assert fetching.take(images.part(fetching.ask())) == image
     assert images.part(ImageDownload("notes", bytes(32)).ask()).total == 0
     assert images.part(ImageDownload("absent", image_digest(image)).ask()).total == 0
+
+
+def test_sources_that_hang_or_lie_do_not_delay_a_download(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fetch_image, "PART_S", 600.0)
+    hung, liar, honest, spare = sources = range(4)
+    asked = dict.fromkeys(sources, 0)
+
+    def tell(source: int, ask: ImageAsk) -> None:
+        asked[source] += 1
+        if source != hung:
+            part = served(ask.offset, IMAGE[::-1] if source == liar else IMAGE)
+            asyncio.get_running_loop().call_soon(fetcher.take, source, part)
+
+    fetcher = fetch_image.ImageFetcher(tell)
+    assert asyncio.run(asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10)) == IMAGE
+    assert asked == {hung: 1, liar: 4, honest: 4, spare: 1}
