@@ -224,14 +224,16 @@ def chain_fault(core: Core, message: Entries) -> str | None:
         return "cut"
     prev = core.log.hash_at(first.index - 1)
     index = first.index
-    for header in (*(entry.header for entry in message.entries), *message.links):
+    headers = (*(entry.header for entry in message.entries), *message.links)
+    for header in headers:
         if header.prev != prev or header.index != index:
             return "link"
-        if not core.membership.header_holds(header):
-            return "header-signature"
         prev, index = header.hash(), index + 1
     if prev != certificate.header.hash():
         return "certificate-entry"
+    # only now: a liar can sign thousands of headers that no certificate covers
+    if not all(map(core.membership.header_holds, headers)):
+        return "header-signature"
     if any(batch_digest(e.body) != e.header.batch for e in message.entries):
         return "digest"
     return None

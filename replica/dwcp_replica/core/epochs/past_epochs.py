@@ -131,16 +131,19 @@ class PastEpochs:
         if not self.history.base.index < first.index <= self.sure + 1:
             return "gap"
         prev, index = first.prev, first.index
-        membership = self.membership(message.epoch)
-        for header in (*(entry.header for entry in message.entries), *message.links):
-            if not membership.header_holds(header):
-                return "header-signature"
+        headers = (*(entry.header for entry in message.entries), *message.links)
+        for header in headers:
             if (header.prev, header.index, header.epoch) != (prev, index, message.epoch):
                 return "link"
             prev, index = header.hash(), index + 1
         if any(batch_digest(e.body) != e.header.batch for e in message.entries):
             return "digest"
-        return self._end_fault(message, following, prev, index - 1) or self._parts(message)
+        if (reason := self._end_fault(message, following, prev, index - 1)) is not None:
+            return reason
+        # only now: a liar can sign thousands of headers that nothing covers
+        if not all(map(self.membership(message.epoch).header_holds, headers)):
+            return "header-signature"
+        return self._parts(message)
 
     def _parts(self, message: History) -> str | None:
         """Check whether valid entries contradict those that are final here."""

@@ -148,14 +148,14 @@ def _switch_holds(membership: Membership, proof: SwitchProof) -> bool:
         return False
     if batch.switch is None or switch_fault(membership, batch.switch) is not None:
         return False
-    if not all(membership.header_holds(shown) for shown in (header, *proof.links)):
-        return False
     run = (header, *proof.links)
     linked = all(
         above.index == below.index + 1 and above.prev == below.hash()
         for below, above in pairwise(run)
     )
     top = proof.certificate.header
-    return (
-        linked and top.hash() == run[-1].hash() and membership.certificate_holds(proof.certificate)
-    )
+    if not linked or top.hash() != run[-1].hash():
+        return False
+    # the headers come last: a liar can sign thousands that no certificate covers
+    holds = membership.certificate_holds(proof.certificate)
+    return holds and all(map(membership.header_holds, run))
