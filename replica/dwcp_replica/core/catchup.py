@@ -2,7 +2,8 @@
 
 A final certificate or a stable checkpoint proves an entry and everything before it. One certificate
 is therefore enough for many entries, and the sender need not be trusted. If an answer is not valid,
-the replica asks another member.
+the replica asks another member. Members take turns, because each would send the same megabytes. If
+a member did not answer its last request, the next member is asked at the same time.
 """
 
 from __future__ import annotations
@@ -52,12 +53,20 @@ def pursue(core: Core) -> None:
     pursue_state(core)
     starts = {m: start for m, s in core.peers.items() if (start := wanted_from(core, s))}
     waited = core.fetch_since_ms
-    if not starts or (waited is not None and core.now_ms - waited < patience_ms(core)):
+    if not starts:
+        core.fetch_failed.clear()
         return
-    core.fetch_from = min(starts, key=lambda m: (m <= core.fetch_from, m))
+    if waited is not None:
+        if core.now_ms - waited < patience_ms(core):
+            return
+        core.fetch_failed.add(core.fetch_from)
     core.fetch_since_ms = core.now_ms
-    core.fetch_asked.add(core.fetch_from)
-    core.send(core.fetch_from, Fetch(core.record.epoch, starts[core.fetch_from]))
+    for member in sorted(starts, key=lambda m: (m <= core.fetch_from, m)):
+        core.fetch_from = member
+        core.fetch_asked.add(member)
+        core.send(member, Fetch(core.record.epoch, starts[member]))
+        if member not in core.fetch_failed:
+            break
 
 
 def patience_ms(core: Core) -> int:
@@ -180,6 +189,7 @@ def elections_of(core: Core, terms: set[int]) -> tuple[AnyElection, ...]:
 
 def on_entries(core: Core, sender: int, message: Entries) -> None:
     """Check an answer completely, and then accept its entries as final."""
+    core.fetch_failed.discard(sender)
     if sender not in core.fetch_asked:
         return core.refuse(sender, message, "not-asked")
     reason = chain_fault(core, message)

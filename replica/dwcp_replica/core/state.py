@@ -185,6 +185,8 @@ class Core:
         self.fetch_since_ms: int | None = None
         self.fetch_from = self.me
         self.fetch_asked: set[int] = set()
+        self.fetch_failed: set[int] = set()
+        """The members that have not answered since a request to them timed out."""
         self.allowance: dict[int, tuple[int, int]] = {}
         self.view_since_ms = 0
         self.progress_ms = 0

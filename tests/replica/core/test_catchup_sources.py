@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.epochs import History
+from dwcp.wire.epochs import FetchHistory, History, Records
 from dwcp.wire.peer import Entries, Header
 from dwcp.wire.records import scope_of
-from dwcp_replica.core import catchup
+from dwcp_replica.core import catchup, peers
 from dwcp_replica.sim.crypto import HashVerifier
 from replica.core.conversation import Conversation
 from replica.core.test_catchup_window import BEHIND, LIAR, final_run
@@ -60,3 +60,29 @@ def test_invented_headers_are_refused_without_checking_their_signatures(
     assert catchup.chain_fault(talk.replicas[BEHIND]._core, entries) == "certificate-entry"
     assert talk.replicas[1]._keeper.past.fault(History(0, run.entries, links, None)) == "start"
     assert len(checked) < 10
+
+
+def test_a_hung_member_delays_catch_up_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catchup, "ENTRIES_MAX", 1)
+    talk = left_behind(20)
+    hung = 1
+    talk.receive(BEHIND, hung, peers.status(talk.replicas[hung]._core))
+    talk.crash(hung)
+    talk.cut.clear()
+    talk.wait(2 * catchup.patience_ms(talk.replicas[BEHIND]._core))
+    assert talk.replicas[BEHIND].standing().final == 20
+    assert any(line.startswith(f"{BEHIND}: -> {hung} Fetch ") for line in talk.said)
+
+
+def test_a_liar_cannot_hand_out_an_ended_epoch_entry_by_entry() -> None:
+    talk = left_behind(20)
+    first, *rest = (slot.entry for slot in talk.replicas[1]._core.log.slots(0))
+    end_epoch(talk)
+    talk.receive(BEHIND, 1, Records(talk.replicas[1].certified))
+    talk.wait(600)
+    late = talk.replicas[BEHIND]
+    asked = late._keeper._fetch_from
+    talk.receive(BEHIND, asked, History(0, (first,), tuple(one.header for one in rest), None))
+    assert late._keeper.past.sure == 1
+    (following,) = [to for _, to, message in talk.step() if isinstance(message, FetchHistory)]
+    assert following != asked

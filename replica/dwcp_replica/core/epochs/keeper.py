@@ -264,8 +264,9 @@ class Keeper:
         if self.past.sure > sure:
             sometimes("entries of an ended epoch were fetched")
             self._fetch_ms = None
-            # ask the same replica again next time, because its answer was good
-            self._fetch_from -= 1
+            # ask the same replica again, unless it could be a liar that sends entries one by one
+            if self.past.is_full(message):
+                self._fetch_from -= 1
         self.pursue(core)
         return None
 

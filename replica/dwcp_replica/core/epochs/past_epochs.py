@@ -165,6 +165,13 @@ class PastEpochs:
         holds = self.membership(message.epoch).certificate_holds(certificate)
         return None if holds else "certificate"
 
+    def is_full(self, message: History) -> bool:
+        """True if a checked answer is about as large as an honest member's would be."""
+        last, following = message.entries[-1].header.index, self.chain.record(message.epoch + 1)
+        size = sum(len(entry.body) + 256 for entry in message.entries)
+        is_large = len(message.entries) == ENTRIES_MAX or size > ENTRIES_BYTES_MAX // 4
+        return is_large or (following is not None and last == following.start_index)
+
     def take(self, message: History) -> tuple[list[Slot], list[Slot]]:
         """Add checked entries. Returns the new entries, and the old ones that they replace.
 
