@@ -51,7 +51,7 @@ from dwcp.reply_checker import (
     ReplyChecker,
     results_of,
 )
-from dwcp.request_pacer import RequestPacer
+from dwcp.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import Failure, Operation, RangeRequest
 from dwcp.wire.query import (
@@ -161,7 +161,7 @@ class Reads:
         self._quickest: frozenset[int] = frozenset()
         """The members whose equal replies arrived first when all were asked."""
         self._waiting = {fast: OperationQueue(limits) for fast in (False, True)}
-        self._pacers = {fast: RequestPacer(limits.apart_ms) for fast in (False, True)}
+        self._pacers = {fast: RequestPacer(limits.apart_ms, FULL_QUERY) for fast in (False, True)}
         self._asked: dict[bytes, _Asked] = {}
         self._settled: OrderedDict[bytes, _Asked] = OrderedDict()
         self._answered: list[_Asked] = []

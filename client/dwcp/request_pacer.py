@@ -11,6 +11,9 @@ arrives. It is sent earlier in two cases. If the members are far away, several r
 flight at a time, a quarter of the round trip apart. And a request that takes three times as long as
 usual no longer blocks the next one.
 
+Very many callers are split over a few requests. The client then prepares one request while the
+replicas work on another, instead of both waiting for each other.
+
 Sans-IO, as session.py. `docs/reference/performance.md` shows what this gains.
 """
 
@@ -30,16 +33,22 @@ FAR_MS: Final = 50
 """A leader counts as far away if its fastest answer took longer than this. Load also delays
 answers, but rarely the fastest one."""
 LATE: Final = 3
+FULL_ENVELOPE: Final = 96
+FULL_QUERY: Final = 24
+"""With this many callers, a request's fixed cost is less than that of its operations."""
+OVERLAP_MAX: Final = 3
 
 
 class RequestPacer:
     """Paces the requests of one kind. Times are milliseconds of the caller's clock.
 
-    A request in flight delays the next one by at least `apart_ms`. 0 turns pacing off.
+    A request in flight delays the next one by at least `apart_ms`. 0 turns pacing off. A request of
+    `full` callers waits for no further ones.
     """
 
-    def __init__(self, apart_ms: int) -> None:
+    def __init__(self, apart_ms: int, full: int) -> None:
         self._apart_ms = apart_ms
+        self._full = full
         self._usual_ms = 0.0
         self._quickest_ms = math.inf
         self._expected = self._seen = 0
@@ -70,7 +79,7 @@ class RequestPacer:
 
     def due_ms(self, waiting: int, out: int) -> int:
         """When to send `waiting` operations while `out` requests are in flight."""
-        if not self._apart_ms:
+        if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
             return 0
         due_ms = 0 if waiting >= self._expected else self._until_ms
         if out:

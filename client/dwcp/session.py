@@ -55,7 +55,7 @@ from dwcp.reply_checker import (
     SettledRequests,
     results_of,
 )
-from dwcp.request_pacer import RequestPacer
+from dwcp.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
@@ -122,7 +122,7 @@ class SessionCore:
         self._reopen_at_ms: int | None = None
         self._wanted_ms: int | None = None
         self._in_flight: dict[bytes, InFlight] = {}
-        self._pacer = RequestPacer(self.limits.apart_ms)
+        self._pacer = RequestPacer(self.limits.apart_ms, FULL_ENVELOPE)
         self._asked = -1
         """The primary that got the newest envelope first."""
         self._history = SettledRequests()

@@ -11,6 +11,7 @@ from client.world import World
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.operation_queue import Limits
 from dwcp.outcomes import Answered
+from dwcp.request_pacer import FULL_ENVELOPE
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import PutResponse
 
@@ -51,6 +52,16 @@ def test_callers_in_a_loop_share_one_envelope() -> None:
         answered = [ticket for ticket in asked if world.outcomes.pop(ticket, None)]
         asked = [ticket for ticket in asked if ticket not in answered] + ask(world, len(answered))
     assert [len(body_of(envelope).operations) for _, envelope in world.sends[-10:]] == [16] * 10
+
+
+def test_very_many_callers_fill_a_few_envelopes_that_are_out_at_the_same_time() -> None:
+    world = opened(Limits())
+    before = len(world.sends)
+    ask(world, 1000)
+    sizes = [len(body_of(envelope).operations) for _, envelope in world.sends[before:]]
+    assert sizes == [1, FULL_ENVELOPE, FULL_ENVELOPE]
+    reply(world, world.sends[before][1])
+    assert len(body_of(world.sends[-1][1]).operations) == 1000 - sum(sizes)
 
 
 def test_callers_that_do_not_come_back_are_waited_for_a_moment_only() -> None:
