@@ -57,6 +57,9 @@ class Watch:
         self._is_held = False
         self._failure: errors.DWCPError | None = None
         self._filled = asyncio.Event()
+        self._is_awaited = False
+        self.shortcut: Callable[[News], bool] | None = None
+        """Gets news first while the consumer waits. If it returns True, the consumer sleeps on."""
 
     @property
     def revision(self) -> int:
@@ -100,7 +103,11 @@ class Watch:
             if self._failure is not None:
                 raise self._failure
             self._filled.clear()
-            await self._filled.wait()
+            self._is_awaited = True
+            try:
+                await self._filled.wait()
+            finally:
+                self._is_awaited = False
         news = self._news.popleft()
         self._taken = news.revision
         self._events -= len(news.events)
@@ -122,6 +129,9 @@ class Watch:
     def take(self, news: News) -> None:
         """See Subscriber."""
         if not news.events and not self._progress:
+            return
+        if self._is_awaited and not self._news and self.shortcut and self.shortcut(news):
+            self._taken = news.revision
             return
         if self._news and not self._news[-1].events:
             self._news.pop()

@@ -130,6 +130,24 @@ def test_one_liar_changes_nothing_that_is_delivered(lie: Callable[[Page], Page])
     cluster(scenario)
 
 
+def test_the_shortcut_never_overtakes_what_the_consumer_has_not_taken() -> None:
+    async def scenario(loopback: Loopback, client: Client) -> None:
+        taken: list[News] = []
+        async with client.watch("k") as watch, client.watch("k") as witness:
+            watch.shortcut = lambda news: taken.append(news) is None
+            first = await client.put("k", "1")
+            await take(witness, 1)
+            assert not taken
+            assert (await take(watch, 1))[0].revision == first.revision
+            waiting = asyncio.create_task(take(watch, 1))
+            second = await client.put("k", "2")
+            await take(witness, 1)
+            assert [news.revision for news in taken] == [second.revision] == [watch.revision]
+            assert waiting.cancel()
+
+    cluster(scenario)
+
+
 def test_a_page_counts_only_over_its_members_signature() -> None:
     async def scenario(loopback: Loopback, client: Client) -> None:
         node = loopback.nodes[0]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
 from copy import copy
 from functools import lru_cache
 from typing import Any, Final, TypeVar
@@ -13,12 +12,10 @@ from dwcp.client import Client
 from dwcp.gateway.account_store import AccountStore, visible, visible_end
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.logins import Logins
-from dwcp.gateway.proto.kv_pb2 import Event
-from dwcp.gateway.proto.rpc_pb2 import ResponseHeader
+from dwcp.gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
 from dwcp.results import Header
-from dwcp.watch import Watch
+from dwcp.watch import News, Watch
 from dwcp.wire.operations import Operation, RangeRequest
-from dwcp.wire.watch import WatchEvent
 
 ETCD_VERSION: Final = "3.6.0"
 """The etcd version that we report. Clients check that it is 3.5.13 or newer."""
@@ -57,8 +54,8 @@ class Backend:
         self.address = ""
         self.newest = 1
         """The highest revision of any answer so far."""
-        self.told: tuple[Sequence[WatchEvent], list[Event]] = ((), [])
-        """The latest watch events and their protobuf messages, cached for the other watches."""
+        self.last_news: tuple[News, WatchResponse] | None = None
+        """The latest news of any watch, and its response. Watches of equal keys share both."""
 
     @property
     def member_id(self) -> int:

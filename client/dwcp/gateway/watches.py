@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, Literal
 
 from dwcp import errors
@@ -51,7 +52,7 @@ async def watch(
         await stream.close()
 
 
-class _Told:
+class _Entry:
     """One watch of a stream, and the revision up to which its events are queued."""
 
     def __init__(self, number: int, watch: Watch, request: pb.WatchCreateRequest) -> None:
@@ -69,7 +70,7 @@ class _Stream:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
-        self._watches: dict[int, _Told] = {}
+        self._watches: dict[int, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
         self._closing = False
@@ -118,7 +119,7 @@ class _Stream:
                 await self._cancel(request.cancel_request.watch_id)
             case "progress_request":
                 if self._progress is None or self._progress.done():
-                    self._progress = self.start(self._tell_progress())
+                    self._progress = self.start(self._report_progress())
 
     async def _run(self, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -151,8 +152,9 @@ class _Stream:
         if self._closing:
             return None
         watch.begin(revision, compacted)
-        told = self._watches[number] = _Told(number, watch, request)
-        told.task = self.start(self._deliver(told))
+        entry = self._watches[number] = _Entry(number, watch, request)
+        entry.task = self.start(self._deliver(entry))
+        watch.shortcut = partial(self._deliver_now, entry)
         return None
 
     async def _read_history(self) -> tuple[int, int]:
@@ -180,58 +182,71 @@ class _Stream:
         )
 
     async def _cancel(self, number: int) -> None:
-        told = self._watches.get(number)
-        if told is None or told.task is None:
+        entry = self._watches.get(number)
+        if entry is None or entry.task is None:
             return
         await asyncio.sleep(0)  # as in close
-        told.task.cancel()
-        await asyncio.wait([told.task])
+        entry.task.cancel()
+        await asyncio.wait([entry.task])
         header = self._backend.header(self._backend.newest)
         await self._responses.put(pb.WatchResponse(header=header, watch_id=number, canceled=True))
 
-    async def _deliver(self, told: _Told) -> None:
+    async def _deliver(self, entry: _Entry) -> None:
         """Queue a watch's events until it ends."""
         try:
-            async for news in told.watch:
-                # until a watch begins, its progress is a revision that may not exist yet
-                if news.revision >= told.request.start_revision:
-                    self._backend.newest = max(self._backend.newest, news.revision)
-                if news.revision <= self._backend.newest:
-                    await self._send(told, news)
-                told.revision = news.revision
-                told.heard += 1
-                self._moved.set()
+            async for news in entry.watch:
+                if responses := self._prepare(entry, news):
+                    await self._responses.put(responses)
+                self._advance(entry, news)
         except errors.Refused as refused:
-            await self._responses.put(self._ended(told.number, refused))
+            await self._responses.put(self._ended(entry.number, refused))
         finally:
-            self._watches.pop(told.number, None)
+            self._watches.pop(entry.number, None)
             self._moved.set()
-            await told.watch.__aexit__(None, None, None)
+            await entry.watch.__aexit__(None, None, None)
 
-    async def _send(self, told: _Told, news: News) -> None:
-        """Queue fragments as one item: clients expect no other response between them."""
-        if responses := self._responses_of(told, news):
-            self._sent_revision = max(self._sent_revision, news.revision)
-            await self._responses.put(responses)
+    def _deliver_now(self, entry: _Entry, news: News) -> bool:
+        """Queue news if there is room. Waking a task for each watch would cost twice as much."""
+        if self._responses.full():
+            return False
+        if responses := self._prepare(entry, news):
+            self._responses.put_nowait(responses)
+        self._advance(entry, news)
+        return True
 
-    def _responses_of(self, told: _Told, news: News) -> Sequence[pb.WatchResponse]:
-        header = self._backend.header(news.revision)
-        if not news.events:
-            quiet = pb.WatchResponse(header=header, watch_id=told.number)
-            return [quiet] if told.request.progress_notify else []
-        if (
-            self._backend.told[0] is not news.events
-        ):  # all watches of the same keys get the same events
-            self._backend.told = (news.events, event_messages(news.events))
-        events = self._backend.told[1]
-        whole = pb.WatchResponse(header=header, watch_id=told.number, events=events)
-        if not told.request.fragment or whole.ByteSize() <= FRAGMENT_BYTES:
+    def _prepare(self, entry: _Entry, news: News) -> Sequence[pb.WatchResponse]:
+        """A response or its fragments. Queue them as one item: clients expect nothing between."""
+        # until a watch begins, its progress is a revision that may not exist yet
+        if news.revision >= entry.request.start_revision:
+            self._backend.newest = max(self._backend.newest, news.revision)
+        if news.revision > self._backend.newest or not (
+            news.events or entry.request.progress_notify
+        ):
+            return ()
+        self._sent_revision = max(self._sent_revision, news.revision)
+        return self._responses_of(entry, news)
+
+    def _advance(self, entry: _Entry, news: News) -> None:
+        entry.revision = news.revision
+        entry.heard += 1
+        self._moved.set()
+
+    def _responses_of(self, entry: _Entry, news: News) -> Sequence[pb.WatchResponse]:
+        backend = self._backend
+        if backend.last_news is None or backend.last_news[0] is not news:
+            header, events = backend.header(news.revision), event_messages(news.events)
+            backend.last_news = (news, pb.WatchResponse(header=header, events=events))
+        whole = pb.WatchResponse()
+        whole.CopyFrom(backend.last_news[1])
+        whole.watch_id = entry.number
+        if not entry.request.fragment or whole.ByteSize() <= FRAGMENT_BYTES:
             return [whole]
+        header, events = whole.header, list(whole.events)
         each = math.ceil(len(events) / math.ceil(whole.ByteSize() / FRAGMENT_BYTES))
         parts = [events[at : at + each] for at in range(0, len(events), each)]
         return [
             pb.WatchResponse(
-                header=header, watch_id=told.number, events=part, fragment=part is not parts[-1]
+                header=header, watch_id=entry.number, events=part, fragment=part is not parts[-1]
             )
             for part in parts
         ]
@@ -249,16 +264,16 @@ class _Stream:
 
     # --- progress ----------------------------------------------------------------------------
 
-    async def _tell_progress(self) -> None:
+    async def _report_progress(self) -> None:
         """Report the revision that all watches have reached, never one below a sent event."""
         for _ in range(PROGRESS_TRIES):
-            before = {told: told.heard for told in self._watches.values()}
-            for told in before:
-                told.watch.hurry()
+            before = {entry: entry.heard for entry in self._watches.values()}
+            for entry in before:
+                entry.watch.hurry()
             try:
                 async with asyncio.timeout(PROGRESS_WAIT_S + len(before) * PROGRESS_EACH_S):
-                    for told, heard in before.items():
-                        while told.heard == heard and self._lives(told):
+                    for entry, heard in before.items():
+                        while entry.heard == heard and self._lives(entry):
                             self._moved.clear()
                             await self._moved.wait()
             except TimeoutError:
@@ -269,12 +284,12 @@ class _Stream:
                 await self._responses.put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
                 return
 
-    def _lives(self, told: _Told) -> bool:
-        return self._watches.get(told.number) is told
+    def _lives(self, entry: _Entry) -> bool:
+        return self._watches.get(entry.number) is entry
 
     def _reached(self) -> int | None:
         """The revision that all watches have reached, unless more than that was sent already."""
-        revisions = (told.revision for told in self._watches.values())
+        revisions = (entry.revision for entry in self._watches.values())
         reached = min(revisions, default=self._backend.newest)
         # a watch that starts in the future is ahead of the store
         reached = min(reached, self._backend.newest)

@@ -188,6 +188,28 @@ async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.W
         yield await requests.get()
 
 
+@in_loop
+async def test_each_watch_stays_in_order_when_its_stream_is_full() -> None:
+    """Some events are queued at once, and others by their watch's task when there is room."""
+    count = 2 * watches.RESPONSES_WAITING_MAX
+    requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
+    for _ in range(count):
+        requests.put_nowait(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
+    async with (
+        running() as found,
+        aclosing(watches.watch(found.backend, queued(requests))) as answers,
+        asyncio.timeout(WAIT_S),
+    ):
+        seen = {(await anext(answers)).watch_id: [] for _ in range(count)}
+        written = []
+        for read in (count // 4, count // 4, count // 2, 3 * count):
+            written.append((await found.client.put("k", "v")).revision)
+            for _ in range(read):
+                answer = await anext(answers)
+                seen[answer.watch_id] += [event.kv.mod_revision for event in answer.events]
+        assert list(seen.values()) == [written] * count
+
+
 @pytest.mark.slow
 @in_loop
 async def test_ten_thousand_watches_on_one_stream() -> None:
