@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -91,9 +92,9 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     31478549: it objected to a read whose read index was confirmed just before the epoch ended.
     2920107391: a restart cut the log above the only snapshot that a power failure had left.
     560344719: a crash cut off the log's new beginning, whose epoch record undid what was signed."""
-    # these faults were added later, and would change the runs
+    # these faults and reads were added later, and would change the runs
     monkeypatch.setattr("dwcp_replica.sim.scenario._interrupted", lambda *_: ())
-    assert simulate(seed).operations == 20
+    assert Simulation(replace(derive(seed), reads_ask_all=False)).run().operations == 20
 
 
 def test_a_watch_waits_for_a_member_that_is_behind() -> None:
