@@ -1,6 +1,6 @@
 """Rolling updates of seven members while a client writes: crashes, lost writes, longest pause.
 
-    sudo .venv/bin/python benchmarks/rolling_updates.py --kube --updates 20
+    sudo .venv/bin/python benchmarks/rolling_updates.py --kube --updates 20 --settle 1s
     .venv/bin/python benchmarks/rolling_updates.py --local --updates 200
 
 On Kubernetes an update changes the members' memory limit. Locally it is `dwcp restart` of two
@@ -8,6 +8,9 @@ clusters at the same time, in mode Datacenter (Raft) and in mode Internet (PBFT)
 above 500 ms together with what members have logged around it, and every member that crashed. Exits
 with 1 after a crash, a lost write, or a pause of 1 s or more. `--write` updates
 docs/reference/reliability.md.
+
+On Kubernetes the operator waits for `--settle` after each member. With the default of 10 s, that
+alone adds 70 s to each update.
 """
 
 from __future__ import annotations

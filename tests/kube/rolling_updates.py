@@ -76,6 +76,7 @@ def roll(cluster: Cluster, watch: ExitWatch, updates: int) -> Rolled:
     with Load(cluster) as load:
         for number in range(1, updates + 1):
             update(cluster, number)
+            print(f"update {number} of {updates}: {time.monotonic() - began:.0f} s", flush=True)
     seconds = time.monotonic() - began
     assert load.result is not None
     here = cluster.namespace
