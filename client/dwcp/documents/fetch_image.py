@@ -1,7 +1,8 @@
 """Downloads an agreed image in parts, from any source (dwcp.crdt.image_transfer).
 
 All sources are asked for the first part at once. The download continues with the one that answers
-first, so a source that hangs delays nothing.
+first, so a source that hangs delays nothing. If it takes long, the others continue at the same
+time: a liar could answer first, and then send a huge false image slowly.
 """
 
 from __future__ import annotations
@@ -28,16 +29,12 @@ class ImageFetcher:
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
         """The image from the first source that has it; None when none does."""
-        first = ImageDownload(document, image).ask()
-        async with as_answered(self._ask(source, first) for source in sources) as answers:
+        turn = asyncio.Lock()
+        downloads = (self._download(one, ImageDownload(document, image), turn) for one in sources)
+        async with as_answered(downloads) as answers:
             for answer in answers:
-                download = ImageDownload(document, image)
-                source, part = await answer
-                with suppress(WrongImage):
-                    while part is not None:
-                        if (whole := download.take(part)) is not None:
-                            return whole
-                        _, part = await self._ask(source, download.ask())
+                if (whole := await answer) is not None:
+                    return whole
         return None
 
     def take(self, source: int, part: ImagePart) -> None:
@@ -46,12 +43,32 @@ class ImageFetcher:
         if answer is not None and not answer.done():
             answer.set_result(part)
 
-    async def _ask(self, source: int, ask: ImageAsk) -> tuple[int, ImagePart | None]:
-        """The source and its answer, which is None if it takes too long."""
+    async def _download(
+        self, source: int, download: ImageDownload, turn: asyncio.Lock
+    ) -> bytes | None:
+        """The image from one source, or None. Waits up to PART_S for faster sources."""
+        part = await self._ask(source, download.ask())
+        if part is None:
+            return None
+        has_turn = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PART_S):
+                has_turn = await turn.acquire()
+        with suppress(WrongImage):
+            while part is not None:
+                if (whole := download.take(part)) is not None:
+                    return whole
+                part = await self._ask(source, download.ask())
+        if has_turn:
+            turn.release()
+        return None
+
+    async def _ask(self, source: int, ask: ImageAsk) -> ImagePart | None:
+        """The source's answer, or None if it takes too long."""
         answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
         try:
             self._tell(source, ask)
             await asyncio.wait((answer,), timeout=PART_S)
         finally:
             self._asked.pop((source, ask), None)
-        return source, answer.result() if answer.done() else None
+        return answer.result() if answer.done() else None

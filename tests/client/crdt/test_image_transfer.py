@@ -134,3 +134,20 @@ def test_sources_that_hang_or_lie_do_not_delay_a_download(monkeypatch: pytest.Mo
     fetcher = fetch_image.ImageFetcher(tell)
     assert asyncio.run(asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10)) == IMAGE
     assert asked == {hung: 1, liar: 4, honest: 4, spare: 1}
+
+
+def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each of its parts is in time, but all of them would take a minute."""
+    monkeypatch.setattr(fetch_image, "PART_S", 0.5)
+    liar, _ = sources = range(2)
+    endless = bytes(200 * len(served(0, IMAGE).data))
+
+    def tell(source: int, ask: ImageAsk) -> None:
+        part = served(ask.offset, endless if source == liar else IMAGE)
+        delay_s = 0.3 if source == liar and ask.offset else 0
+        asyncio.get_running_loop().call_later(delay_s, fetcher.take, source, part)
+
+    fetcher = fetch_image.ImageFetcher(tell)
+    assert asyncio.run(asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10)) == IMAGE
