@@ -13,8 +13,10 @@ import pytest
 from dwcp import Client
 from dwcp.epochs import Invitation, RecordChain, sign_anchor
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.envelope import Busy
 from dwcp.wire.epochs import EpochReady
 from dwcp.wire.records import Member
+from dwcp.wire.watch import LAST, Pull
 from dwcp_cli.admin import follow
 from dwcp_replica.core.effects import Outbound
 from replica.harness import Answer, Http, Place, RawClient, Tasks
@@ -117,6 +119,10 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
             removed.admission.admit(envelope, answers.append)
         await until(lambda: answers, what="an answer")
         assert [answer.request for answer in answers] == [before.digest()]
+        pull = Pull(1, b"after", b"", (1, LAST), (), prev_kv=False, prompt=True)
+        removed.admission.watch(cluster.client.public_key, pull, answers.append)
+        await until(lambda: len(answers) == 2, what="the answer to a watch")
+        assert isinstance(answers[1], Busy)
 
 
 @in_loop

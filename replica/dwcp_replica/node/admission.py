@@ -284,8 +284,10 @@ class Admission:
         message = "etcdserver: permission denied"
         return self._rejected(request, bytes(SIGNATURE_BYTES), "permission", message)
 
-    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
+    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page | Busy:
         unsigned = bytes(SIGNATURE_BYTES)
+        if self._was_removed_before(self._store.applied_index):
+            return self._busy(request, unsigned)
         page = Page(
             request, seen.upto, events, seen.compact_revision, self._epoch, self.me, unsigned
         )

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.envelope import Rejected
+from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.store import Store
@@ -51,7 +51,7 @@ class PendingPulls:
     def __init__(
         self,
         store: Store,
-        sign: Callable[[bytes, PulledEvents, bytes], Page],
+        sign: Callable[[bytes, PulledEvents, bytes], Page | Busy],
         deny: Callable[[bytes], Rejected],
     ) -> None:
         self._store = store
