@@ -77,7 +77,7 @@ def torture(
     again = f"dwcp torture --minutes {minutes:g} --replicas {replicas} --seed {seed}"
     again += " --kube" if kube else ""
     click.echo(f"Files: {root}\nRepeat: {again}", err=True)
-    result = _carry_out(_cluster(root, int(replicas), kube=kube), seed, root, minutes * 60)
+    result = _carry_out(_cluster(root, int(replicas), seed, kube=kube), seed, root, minutes * 60)
     if result.interrupted and not result.faults:
         shutil.rmtree(root)
         raise click.exceptions.Exit(EXIT_INTERRUPTED)
@@ -92,17 +92,17 @@ def torture(
     shutil.rmtree(root)
 
 
-def _cluster(root: Path, replicas: int, *, kube: bool) -> TargetCluster:
+def _cluster(root: Path, replicas: int, seed: int, *, kube: bool) -> TargetCluster:
     if kube:
         from dwcp_cli.torture.kube import KubeCluster
 
-        return KubeCluster(root, _manifest(replicas, f"dwcp-torture-{secrets.token_hex(3)}"))
+        return KubeCluster(root, _manifest(replicas, seed, f"dwcp-torture-{secrets.token_hex(3)}"))
     from dwcp_cli.torture.local import LocalCluster
 
-    return LocalCluster(root, _manifest(replicas, "default"))
+    return LocalCluster(root, _manifest(replicas, seed, "default"))
 
 
-def _manifest(replicas: int, namespace: str) -> DWCPCluster:
+def _manifest(replicas: int, seed: int, namespace: str) -> DWCPCluster:
     from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 
     trusting = replicas in (3, 5)
@@ -114,7 +114,7 @@ def _manifest(replicas: int, namespace: str) -> DWCPCluster:
             "spec": {
                 "replicas": replicas,
                 "trust": "Crash" if trusting else "Byzantine",
-                "fastReads": not trusting,
+                "fastReads": not trusting and seed % 2 == 1,
             },
         }
     )
