@@ -84,12 +84,14 @@ async def _starve(path: Path) -> None:
     header = Header(0, 1, 1, bytes(32), bytes(32), bytes(64))
     junk = Entries(
         (Entry(header, b""),),
-        tuple(msgspec.structs.replace(header, index=i + 1) for i in range(4000)),
+        tuple(
+            msgspec.structs.replace(header, index=i + 1) for i in range(1500)
+        ),  # within its share
         Certificate("commit", header, b"", ()),
         (),
     )
     try:
-        await taken_in(replica, 1, junk, 12)  # nobody asked for these
+        assert await taken_in(replica, 1, junk, 10) == 10  # nobody asked for these
         await taken_in(
             replica, 2, Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0), 1
         )
