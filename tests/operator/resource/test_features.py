@@ -62,7 +62,7 @@ def test_the_replica_understands_what_it_is_told(features: Features, said: list[
 
 
 def test_words_that_are_no_features_are_refused_with_a_sentence() -> None:
-    with pytest.raises(ValueError, match="'fly' is no feature: use some of measure, report"):
+    with pytest.raises(ValueError, match="'fly' is not a feature: use some of measure, report"):
         Feature.parse("measure,fly")
     with pytest.raises(ValidationError):
         Features(reporting=101)
