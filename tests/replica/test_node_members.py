@@ -98,6 +98,25 @@ async def test_a_member_is_replaced_and_the_old_one_says_so(tmp_path: Path) -> N
 
 
 @in_loop
+async def test_a_learner_goes_on_after_an_epoch_that_began_without_it(tmp_path: Path) -> None:
+    """The members may switch protocols while it learns. The admin then announces it again."""
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        http, places, operator = cluster.http, cluster.places, cluster.operator
+        place, member = await cluster.invite(client.records)
+        members = (member, *client.records.current.members[1:])
+        await operator.post(places, "learners", operator.order(client.records, members))
+        await catch_up(http, place, 1)
+        await swap(cluster, client, places, client.records.current.members)
+        running = [cluster.running[one.name].running for one in places]
+        await until(lambda: all(one and one.settled for one in running), what="the new epoch")
+        reply = await http.post(places[0], client.put(b"k"))
+        await operator.post(places, "learners", operator.order(client.records, members))
+        await catch_up(http, place, reply.index)
+        await reach(http, [place], await swap(cluster, client, places, members))
+
+
+@in_loop
 async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
     """Its old connections stay open until the new members are ready. Fast reads don't ask it."""
 

@@ -47,6 +47,12 @@ class Roster:
         self.settled = False
         self._note_twins()
 
+    def readmit(self, members: Iterable[Member]) -> frozenset[int]:
+        """Make former peers learners again, because an order names them. Returns their numbers."""
+        again = self._former & {self._numbers.get(member.identity) for member in members}
+        self._former -= again
+        return again
+
     def _note_twins(self) -> None:
         """A non-member with a member's certificate is that member under another key."""
         inside = {(self.members[n].name, self.members[n].certificate) for n in self._inside}

@@ -107,6 +107,13 @@ class Mesh:
         if signer.public_key != before:
             self.dialer.redial()
 
+    def announce(self, members: Sequence[Member]) -> None:
+        """A valid order names these members. Learners of an earlier epoch may go on learning."""
+        for number in self.roster.readmit(members):
+            if self.connected(number):
+                self._documents.connected(number)
+            self._follow()
+
     def settle(self) -> None:
         """A quorum has the epoch's start. Stop dialing former members, and disconnect them."""
         self.roster.settle()

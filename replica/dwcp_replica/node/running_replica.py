@@ -363,6 +363,7 @@ class RunningReplica:
         With `learn` its new members may fetch from now on, and nothing else happens.
         """
         if (refusal := order_fault(self._records, order)) is None:
+            self.mesh.announce(order.members)
             self.engine.inbox.put(Order(order, learn))
         return refusal
 
