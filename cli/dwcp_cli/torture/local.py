@@ -229,11 +229,16 @@ class LocalCluster:
         await self._replace(name, dice)
 
     async def _replace(self, name: str, _dice: Random) -> None:
-        try:
-            await self._dwcp("admin", "replace", name)
-        except TortureError as error:
-            if "is not a member" not in str(error):  # the supervisor has replaced the liar already
-                raise
+        until_s = time.monotonic() + COMMAND_S_MAX
+        while True:
+            try:
+                await self._dwcp("admin", "replace", name)
+            except TortureError as error:
+                if "cannot agree on a change" in str(error) and time.monotonic() < until_s:
+                    continue  # the command refuses while the members elect a leader
+                if "is not a member" not in str(error):  # else the supervisor has replaced it
+                    raise
+            break
         while find_members(self._layout, [name]):  # noqa: ASYNC110 - another process's child
             await asyncio.sleep(0.1)
         shutil.rmtree(self._layout.volume(name), ignore_errors=True)
