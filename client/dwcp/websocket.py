@@ -77,22 +77,24 @@ class WebSocket(asyncio.Protocol):
         Raises OSError, WrongCertificate, Disconnected.
         """
         socket = cls(url, frame_bytes_max)
-        uri, loop = socket.uri, asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
-                await loop.create_connection(
-                    lambda: socket,
-                    uri.host,
-                    uri.port,
-                    ssl=(authority or _any_certificate()) if uri.secure else None,
-                )
-                if uri.secure and authority is None:
+                await socket._dial((authority or _any_certificate()) if socket.uri.secure else None)
+                if socket.uri.secure and authority is None:
                     socket._check(certificate)
                 await socket._upgrade()
         except BaseException:
             await socket.close()
             raise
         return socket
+
+    async def _dial(self, tls: ssl.SSLContext | None) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.create_connection(lambda: self, self.uri.host, self.uri.port, ssl=tls)
+        except BaseException:
+            self._transport = None  # uvloop has closed it, and won't call `connection_lost`
+            raise
 
     def _check(self, certificate: bytes) -> None:
         assert self._transport is not None, "connected"

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -49,12 +50,10 @@ def test_a_last_step_is_completed() -> None:
 
 @pytest.mark.slow
 def test_an_interrupted_copy_is_no_success() -> None:
-    accepted = []
-    with socket.create_server(("127.0.0.1", 0)) as silent:
+    with socket.create_server(("127.0.0.1", 0)) as silent, ExitStack() as accepted:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         words = ("migrate", "--from", url, "--to", url)
-        said = interrupt(lambda: accepted.append(silent.accept()[0]), *words)
-    accepted[0].close()
+        said = interrupt(lambda: accepted.enter_context(silent.accept()[0]), *words)
     assert "The copy is not complete" in said
 
 

@@ -89,6 +89,7 @@ class ClientConnection(Connection):
         """Send the preface, and our settings after it."""
         super().connection_made(transport)
         self.transport.write(http2.PREFACE)
+        self._flush()  # if connecting is cancelled now, uvloop closes the transport without notice
 
     @property
     def usable(self) -> bool:

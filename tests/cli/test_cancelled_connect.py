@@ -1,0 +1,57 @@
+"""Connecting can be cancelled at any moment, as by Ctrl-C or a timeout.
+
+uvloop closes the transport of a cancelled attempt without telling its protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from dwcp.event_loop import EventLoop
+from dwcp.gateway.proto import rpc_pb2
+from dwcp.websocket import WebSocket
+from dwcp_cli.migrate.channel import Channel
+
+TURNS = 12
+"""Connecting on loopback takes fewer iterations of the loop."""
+
+
+async def to_replica(url: str) -> None:
+    await WebSocket.connect(url, 1024, certificate=b"", authority=None)
+
+
+async def to_etcd(url: str) -> None:
+    channel = Channel([url])
+    try:
+        await channel.call("KV.Range", rpc_pb2.RangeRequest(key=b"a"))
+    finally:
+        await channel.close()
+
+
+@pytest.mark.parametrize("connect", [to_replica, to_etcd])
+def test_a_cancelled_attempt_ends_quietly(
+    connect: Callable[[str], Coroutine[None, None, None]],
+) -> None:
+    failures: list[dict[str, Any]] = []
+
+    async def cancel_at_each_turn(url: str) -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, one: failures.append(one))
+        for turns in range(TURNS):
+            attempt = asyncio.create_task(connect(url))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            attempt.cancel()
+            await asyncio.wait([attempt], timeout=10)
+            assert attempt.cancelled(), f"after {turns} turns"
+
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=TURNS) as silent,
+        asyncio.Runner(loop_factory=EventLoop) as runner,
+    ):
+        runner.run(cancel_at_each_turn(f"http://127.0.0.1:{silent.getsockname()[1]}"))
+    assert not failures
