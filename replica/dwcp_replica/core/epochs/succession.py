@@ -155,7 +155,8 @@ def _expect_leader(old: Core, new: Core) -> None:
     if leader is None or leader in (old.me, *sealed) or len(sealed) < old.q:
         return
     heartbeat_ms = peers.heartbeat_every_ms(old)
-    last_ms = min(old.heard_ms.get(leader, 0), old.now_ms)
+    # Without a status, `heard_ms` only shows the patience that members get when an epoch begins.
+    last_ms = min(old.heard_ms.get(leader, 0), old.now_ms) if leader in old.peers else 0
     new.is_leader_missing = True
     new.heard_ms[new.primary] = max(old.now_ms + heartbeat_ms // 2, last_ms + 3 * heartbeat_ms // 2)
 

@@ -259,6 +259,20 @@ def test_a_slot_primary_that_has_not_sealed_is_given_up_soon() -> None:
         assert talk.now_ms - began_ms < timeout_ms // 2, "the members wait for it"
 
 
+def test_a_first_primary_that_was_down_for_a_whole_short_epoch_is_given_up_soon() -> None:
+    """Member 2 would lead both epoch 2 and the slot that decides it."""
+    talk = served(3, interval=2)
+    talk.crash(2)
+    talk.order(SAME)
+    talk.wait(50)
+    talk.order(SAME, to=1)
+    began_ms, timeout_ms = talk.now_ms, talk.genesis.parameters.request_timeout_ms
+    for standing in (talk.replicas[m].standing for m in (0, 1, 3)):
+        while (standing().epoch, standing().view) < (2, 2):
+            talk.wait(50)
+            assert talk.now_ms - began_ms < 3 * timeout_ms // 4, "the members wait for it"
+
+
 def test_a_member_that_missed_three_epochs_follows_them() -> None:
     talk = served(3, interval=2)
     talk.isolate(3)
