@@ -3,8 +3,10 @@ from __future__ import annotations
 import gc
 import logging
 import os
+from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -64,6 +66,26 @@ def no_hidden_faults(request: pytest.FixtureRequest) -> Iterator[None]:
     if request.node.get_closest_marker("faults") is None:
         found = handler.found + (list(faults_in(directory)) if directory else [])
         assert not found, "a replica failed, and the test did not expect it:\n" + "\n".join(found)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_leaks_from_closed_servers() -> Iterator[None]:
+    """Close a connection that asyncio accepts just as its server closes.
+
+    asyncio leaks it (CPython issue 109564), and the warning would fail some later test.
+    """
+    accept = vars(BaseSelectorEventLoop)["_accept_connection2"]
+
+    async def accept_or_close(*args: Any) -> None:
+        _loop, _factory, connection, _extra, _tls, server, *_ = args
+        if server is None or server.sockets:
+            await accept(*args)
+        else:
+            connection.close()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BaseSelectorEventLoop, "_accept_connection2", accept_or_close)
+        yield
 
 
 @pytest.fixture

@@ -43,14 +43,6 @@ async def catch_up(http: Http, place: Place, index: int) -> None:
     await http.eventually(is_there, what=f"{place.name} has learned up to {index}")
 
 
-async def stop_dialing(cluster: Tasks) -> None:
-    """Cut all links. asyncio leaks a connection that it accepts just as the server closes."""
-    running = [process.running for process in cluster.running.values() if process.running]
-    for replica in running:
-        replica.mesh.dialer.cut(cluster.running.keys())
-    await until(lambda: not any(one.mesh.server.here for one in running), what="closed links")
-
-
 async def is_removed(http: Http, place: Place) -> bool:
     return bool((await http.status(place))["phase"] == "Removed")
 
@@ -122,7 +114,6 @@ async def test_a_learner_goes_on_after_an_epoch_that_began_without_it(tmp_path: 
         await operator.post(places, "learners", operator.order(client.records, members))
         await catch_up(http, place, reply.index)
         await reach(http, [place], await swap(cluster, client, places, members))
-        await stop_dialing(cluster)
 
 
 @in_loop
@@ -151,7 +142,6 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         removed.admission.watch(cluster.client.public_key, pull, answers.append)
         await until(lambda: len(answers) == 2, what="the answer to a watch")
         assert isinstance(answers[1], Busy)
-        await stop_dialing(cluster)
 
 
 @in_loop
