@@ -118,7 +118,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     try:
         files.context()
     except (OSError, ssl.SSLError) as error:
-        raise click.UsageError(f"{certificate} and {key} can not be used: {error}") from None
+        raise click.UsageError(f"{certificate} and {key} cannot be used: {error}") from None
     return files
 
 

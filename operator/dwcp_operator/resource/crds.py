@@ -195,7 +195,7 @@ def _resolved(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
     """The node with its reference, or the not-null branch of its union, put in place."""
     if "anyOf" in node and "x-kubernetes-int-or-string" not in node:
         branches = [b for b in node["anyOf"] if b.get("type") != "null"]
-        assert len(branches) == 1, f"a union that Kubernetes can not express: {node}"
+        assert len(branches) == 1, f"a union that Kubernetes cannot express: {node}"
         rest = {k: v for k, v in node.items() if k != "anyOf"}
         return _resolved({**branches[0], **rest}, definitions)
     if "$ref" in node:

@@ -183,7 +183,7 @@ def test_files_that_do_not_fit_are_refused_at_the_start(
     assert main([*start, *certificate]) == EXIT_REFUSED
     assert "belong together" in capsys.readouterr().err
     assert main([*start, *certificate, "--client-tls-key", str(other.key)]) == EXIT_REFUSED
-    assert "can not be used" in capsys.readouterr().err
+    assert "cannot be used" in capsys.readouterr().err
 
 
 @in_loop
