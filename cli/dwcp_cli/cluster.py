@@ -379,12 +379,12 @@ def _local_tree(data_dir: Path) -> dict[str, Any]:
     seen = _seen_by_supervisor(data_dir)
     if seen is not None:
         return seen
-    from dwcp_operator.local.control import look, printable
+    from dwcp_operator.local.control import observe, printable
     from dwcp_operator.local.errors import LocalError
 
     layout = _open(data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
-        return printable(layout, asyncio.run(look(layout)))
+        return printable(layout, asyncio.run(observe(layout)))
 
 
 def _seen_by_supervisor(data_dir: Path) -> dict[str, Any] | None:

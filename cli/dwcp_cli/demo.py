@@ -33,7 +33,7 @@ from dwcp.calls import prefix_end
 from dwcp.client import Client
 from dwcp_cli.cluster import DEFAULT_MANIFEST
 from dwcp_cli.options import EXISTING_FILE
-from dwcp_operator.local.control import look
+from dwcp_operator.local.control import observe
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout
@@ -183,7 +183,7 @@ class DemoCluster:
 
     async def status(self) -> ClusterStatus:
         """The cluster's status, as the members report it now."""
-        return await look(self._layout)
+        return await observe(self._layout)
 
     def pid(self, name: str) -> int | None:
         """A member's process id, or None if it is not running."""

@@ -259,7 +259,7 @@ async def _serve(options: Options) -> None:
         host = options.listen[0]
         scheme = "http" if options.tls is None else "https"
         url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
-        backends.tell(options.advertise or url)
+        backends.set_address(options.advertise or url)
         if not options.worker:
             click.echo(f"etcd's API, gRPC and JSON, on {url}")
             click.echo(f"Console: {url}/console/")

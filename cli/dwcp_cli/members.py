@@ -68,7 +68,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local import control, manifest_edits
 
     def work(layout: Layout) -> ClusterStatus:
-        _check_names(asyncio.run(control.look(layout)), (name,))
+        _check_names(asyncio.run(control.observe(layout)), (name,))
         before = control.newest_record(layout).members
         manifest_edits.edit(layout, manifest_edits.rotate_member_key(name))
         with progress("waiting for the next epoch", timeout_s, at_most=True):
@@ -141,7 +141,7 @@ def _change_members(
     """Remove these members, and change the number of members by the given difference."""
     from dwcp_operator.local import control, manifest_edits
 
-    status = run(data_dir, lambda layout: asyncio.run(control.look(layout)))
+    status = run(data_dir, lambda layout: asyncio.run(control.observe(layout)))
     _check_names(status, names)
     available = next(c for c in status.conditions if c.type == "Available")
     if available.status != "True":

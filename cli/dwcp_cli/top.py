@@ -121,10 +121,10 @@ class Top(App[None]):
     async def on_mount(self) -> None:
         """Refresh now, and then every second."""
         self.query_one("#members", DataTable).add_columns(*COLUMNS)
-        await self.look()
-        self.set_interval(LOOK_S, self.look)
+        await self.update_view()
+        self.set_interval(LOOK_S, self.update_view)
 
-    async def look(self) -> None:
+    async def update_view(self) -> None:
         """Show what the supervisor and the leader say now."""
         status = read_status(self._data)
         self._show_status(status)

@@ -571,4 +571,4 @@ class Client(Calls):
             case _:
                 self._core.received(member, message, _now_ms())
                 self._wake.set()
-        self._follower.look()
+        self._follower.fetch_if_behind()

@@ -73,9 +73,9 @@ class EpochFollower:
     def heard_of(self, epoch: int) -> None:
         """A member mentioned an epoch that may be new."""
         self._checker.unknown_epoch = max(self._checker.unknown_epoch, epoch)
-        self.look()
+        self.fetch_if_behind()
 
-    def look(self) -> None:
+    def fetch_if_behind(self) -> None:
         """Fetch records if a replica has answered in an unknown epoch."""
         if self._checker.wants_records:
             self._wake.set()

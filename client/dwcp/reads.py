@@ -276,7 +276,7 @@ class Reads:
             )
         self._answered.clear()
         for fast, queue in self._waiting.items():
-            self._pacers[fast].look(len(queue), now_ms)
+            self._pacers[fast].note_waiting(len(queue), now_ms)
             if queue and self._due_ms(fast=fast) > now_ms:
                 continue
             while queue and self._has_room:

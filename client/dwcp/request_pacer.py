@@ -71,7 +71,7 @@ class RequestPacer:
         self._expected = max(self._expected, waiting) + callers
         self._came(now_ms)
 
-    def look(self, waiting: int, now_ms: int) -> None:
+    def note_waiting(self, waiting: int, now_ms: int) -> None:
         """Note whether more operations wait than when this was last called."""
         if waiting > self._seen:
             self._came(now_ms)

@@ -304,7 +304,7 @@ class SessionCore:
     def poll(self, now_ms: int) -> Output:
         """Batch waiting operations into envelopes if there is room, and return all output."""
         self._poll_reads(now_ms)
-        self._pacer.look(len(self._waiting), now_ms)
+        self._pacer.note_waiting(len(self._waiting), now_ms)
         due_ms = self._pacer.due_ms(len(self._waiting), len(self._in_flight))
         while due_ms <= now_ms and self._waiting and self._has_room() and self._usable(now_ms):
             assert self._session is not None, "only an open session is usable"

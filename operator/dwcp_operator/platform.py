@@ -29,10 +29,10 @@ class Platform(Protocol):
     async def write_status(self, status: ClusterStatus) -> bool:
         """Store the status; False when the resource has changed since it was read."""
 
-    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
+    async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Report an event to the user."""
 
-    async def tell_unusable(self, reason: EventReason, problem: str) -> None:
+    async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Report why nothing can be done for this resource."""
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:

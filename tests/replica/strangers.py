@@ -72,7 +72,7 @@ from dwcp_replica.node.rekey import key_refusal
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store import KeyStore, RefusalReason, Store
 from dwcp_replica.store.records import MemoryRecords
-from dwcp_replica.store.watch_events import look
+from dwcp_replica.store.watch_events import read_page
 from replica.core.conversation import Conversation
 from replica.mutations import Target
 from replica.test_node_backlog import running
@@ -216,7 +216,7 @@ class Watching:
     def judge(self, asked: object) -> str:
         if not isinstance(asked, Pull):
             return "undecodable"
-        seen = {look(store.keys, asked, bytes_max=200, events_max=5) for store in self._stores}
+        seen = {read_page(store.keys, asked, bytes_max=200, events_max=5) for store in self._stores}
         assert len(seen) == 1
         assert seen.pop().upto >= asked.after
         return "a request"

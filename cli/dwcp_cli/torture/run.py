@@ -67,7 +67,7 @@ class Run:
                     await load.wait()
         except* TortureError as group:
             self.result.faults += map(str, leaves(group))
-        await self._look()
+        await self._record_exits()
         self.result.faults = list(dict.fromkeys(self.result.faults))
         self.result.lasted_s = time.monotonic() - began_s
 
@@ -80,7 +80,7 @@ class Run:
         """Inject faults while the clients work, then let them make their last checks."""
         reading = asyncio.create_task(self._read(load))
         dice, tally = Random(self._seed), self.result.tally  # noqa: S311 - repeatable on purpose
-        schedule = Schedule(self._cluster, dice, tally, self._tell)
+        schedule = Schedule(self._cluster, dice, tally, self._log)
         await self._first(reading, self._ready.wait())
         until_s = time.monotonic() + duration_s
         watching = asyncio.create_task(self._watch(until_s, on_progress))
@@ -112,18 +112,18 @@ class Run:
 
     async def _watch(self, until_s: float, on_progress: Callable[[Result, float], None]) -> None:
         while True:
-            await self._look()
+            await self._record_exits()
             on_progress(self.result, max(0.0, until_s - time.monotonic()))
             await asyncio.sleep(1.0)
 
-    async def _look(self) -> None:
+    async def _record_exits(self) -> None:
         """Record the members that exited unexpectedly."""
         try:
             self.result.faults += await self._cluster.unplanned()
         except TortureError as error:
-            self._tell(f"cannot look for crashes: {error}")
+            self._log(f"cannot look for crashes: {error}")
 
-    def _tell(self, what: str) -> None:
+    def _log(self, what: str) -> None:
         now = datetime.now(UTC).isoformat(timespec="milliseconds")
         self._add(FAULTS, f"{now} {what}\n".encode())
 
@@ -145,7 +145,7 @@ class Run:
         if report.pause_ms:
             self.result.tally.paused(report.pause_ms)
             if report.pause_ms >= NOTED_MS_MIN:
-                self._tell(f"no write was acknowledged in the last {report.pause_ms} ms")
+                self._log(f"no write was acknowledged in the last {report.pause_ms} ms")
             self.result.pause_ms_max = max(self.result.pause_ms_max, report.pause_ms)
         if report.counts is not None:
             self.result.counts = report.counts

@@ -129,10 +129,10 @@ class Schedule:
     """Injects faults into a cluster, one turn after the other."""
 
     def __init__(
-        self, cluster: TargetCluster, dice: Random, tally: Tally, tell: Callable[[str], None]
+        self, cluster: TargetCluster, dice: Random, tally: Tally, log: Callable[[str], None]
     ) -> None:
-        """`tell` gets a line when a fault begins and ends, to be compared with members' logs."""
-        self._tell = tell
+        """`log` gets a line when a fault begins and ends, to be compared with members' logs."""
+        self._log = log
         self._cluster = cluster
         self._dice = dice
         self._tally = tally
@@ -179,9 +179,9 @@ class Schedule:
         for fault, member in row:
             injected = self._tally.begin(fault.name, member)
             what = f"{fault.name} {member}".rstrip()
-            self._tell(f"{what}: begins")
+            self._log(f"{what}: begins")
             await fault.inject(member, dice)
-            self._tell(f"{what}: ended")
+            self._log(f"{what}: ended")
             injected.ended_s = time.monotonic()
 
     async def _healed(self) -> None:

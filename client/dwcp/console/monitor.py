@@ -102,7 +102,7 @@ class Monitor:
             while True:
                 self._wake.clear()
                 began_s = time.monotonic()
-                await self._look(http)
+                await self._poll(http)
                 pause_s = (LOOK_S if self._watchers else LOOK_S_ALONE) - time.monotonic() + began_s
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(0.05, pause_s)):
@@ -122,7 +122,7 @@ class Monitor:
 
     # --- inside --------------------------------------------------------------------------------
 
-    async def _look(self, http: aiohttp.ClientSession) -> None:
+    async def _poll(self, http: aiohttp.ClientSession) -> None:
         record = self.cluster.record
         observations = await asyncio.gather(
             *(self._observe(http, member) for member in record.members)

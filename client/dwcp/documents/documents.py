@@ -80,7 +80,7 @@ class Documents:
         self.followed = Followed(self.resolutions, hooks)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
         self.frontiers = FrontierFollower(self, hooks, self._fetcher, lambda: self.epoch)
-        self._look = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self.denied: Counter[str] = Counter()
         self.log_way = LogWay()
         self.by_log = self.by_gossip = 0
@@ -114,7 +114,7 @@ class Documents:
             self._hooks.start(self._run(), "dwcp-documents")
             self._hooks.start(self._follow_forever(), "dwcp-document-strategies")
         self.grow()
-        self._look.set()
+        self._wakeup.set()
         for member, connection in self._connections.items():
             if connection.up:
                 self._introduce(member, name)
@@ -242,13 +242,13 @@ class Documents:
     async def _follow_forever(self) -> None:
         while True:
             await self.followed.follow(FOLLOW_MS)
-            self._look.clear()
+            self._wakeup.clear()
             level = True
             for name in sorted(self._open):
                 level &= await self.frontiers.follow(name, FOLLOW_MS)
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S if level else FOLLOW_AGAIN_S):
-                    await self._look.wait()
+                    await self._wakeup.wait()
 
     def _connection(self, number: int, peer: Member) -> Connection[ReplicaGossip]:
         hooks = self._hooks
@@ -403,7 +403,7 @@ class Documents:
                 for name, outbox in self._outboxes.items():
                     if outbox.unsafe():
                         if self._ticks % STRANDED_TICKS == 0:
-                            self._look.set()
+                            self._wakeup.set()
                         self._claim(name) if self._logging[name] else self._gossip(name)
             if self._unsaved and self._file is not None:
                 batch, self._unsaved = self._unsaved, []

@@ -21,10 +21,10 @@ PART_S: Final = 5.0
 
 
 class ImageFetcher:
-    """Downloads images. `tell` sends a message to a source."""
+    """Downloads images. `send` sends a message to a source."""
 
-    def __init__(self, tell: Callable[[int, ImageAsk], None]) -> None:
-        self._tell = tell
+    def __init__(self, send: Callable[[int, ImageAsk], None]) -> None:
+        self._send = send
         self._asked: dict[tuple[int, ImageAsk], asyncio.Future[ImagePart]] = {}
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
@@ -67,7 +67,7 @@ class ImageFetcher:
         """The source's answer, or None if it takes too long."""
         answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
         try:
-            self._tell(source, ask)
+            self._send(source, ask)
             await asyncio.wait((answer,), timeout=PART_S)
         finally:
             self._asked.pop((source, ask), None)

@@ -102,7 +102,7 @@ class Backends:
             refuse("permission denied", errors.PERMISSION_DENIED)
         return self.own.acting_as(user)
 
-    def tell(self, address: str) -> None:
+    def set_address(self, address: str) -> None:
         """Set the URL at which clients reach the gateway."""
         for backend in {self.own, *self._others.values()}:
             backend.address = address

@@ -45,7 +45,7 @@ async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
 
 def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
     """Serve the metrics for Prometheus."""
-    metrics.look(backend.client)
+    metrics.update(backend.client)
     text = generate_latest(metrics.registry)
     return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 

@@ -90,14 +90,14 @@ class Logins:
     ) -> None:
         """Raises BadUsersError, OSError."""
         self._file, self._clients = file, clients
-        self._stamp = self._look()
+        self._stamp = self._file_version()
         self._users = read_users(file.read_text("utf-8"), clients)
         self.tokens = Tokens(self._stored, secret, now_s)
 
     def users(self) -> Mapping[str, User]:
         """The users currently in the file."""
         try:
-            stamp = self._look()
+            stamp = self._file_version()
             if stamp != self._stamp:
                 self._stamp = stamp
                 self._users = read_users(self._file.read_text("utf-8"), self._clients)
@@ -115,7 +115,7 @@ class Logins:
             raise errors.Refused(errors.INVALID_ARGUMENT, NO_NAME)
         return user.client
 
-    def _look(self) -> tuple[int, int, int]:
+    def _file_version(self) -> tuple[int, int, int]:
         found = self._file.stat()
         return found.st_ino, found.st_size, found.st_mtime_ns
 

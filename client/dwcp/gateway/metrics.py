@@ -62,7 +62,7 @@ class GatewayMetrics:
         found[0].inc()
         found[1].observe(time.monotonic() - began_s)
 
-    def look(self, client: Client) -> None:
+    def update(self, client: Client) -> None:
         """Update the metrics from the client's state."""
         self.liars.set(len(client.liars))
         self.connected.set(sum(client.connected.values()))

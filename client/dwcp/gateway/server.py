@@ -134,7 +134,7 @@ class Gateway:
         backend = await self._backends.choose(name, _caller(request))
         socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX)
         await socket.prepare(request)
-        messages = _told(METHODS[name].request, socket)
+        messages = _socket_requests(METHODS[name].request, socket)
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
             async for line in _lines(answers):
                 await socket.send_str(line.decode())
@@ -230,7 +230,7 @@ async def _messages(kind: type[Message], body: StreamReader) -> AsyncGenerator[M
         yield message_of(kind, decode_json(data))
 
 
-async def _told(
+async def _socket_requests(
     kind: type[Message], socket: web.WebSocketResponse
 ) -> AsyncGenerator[Message, None]:
     """The requests on a WebSocket. Raises BadMessageError, and ConnectionResetError at its end."""

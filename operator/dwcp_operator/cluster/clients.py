@@ -112,7 +112,7 @@ class Clients:
             encoded = msgspec.msgpack.encode(order)
             await post_to_all(self._observer.probes(), "/dwcp/v1/orders", encoded)
             note = "; ".join([*changes(held, wanted), *others])
-            await self._platform.tell(EventReason.CLIENTS_ORDERED, f"the next epoch: {note}")
+            await self._platform.report(EventReason.CLIENTS_ORDERED, f"the next epoch: {note}")
 
     async def _remove_former(self) -> None:
         """Remove the keys of clients that were revoked; each is looked for once."""
@@ -136,7 +136,7 @@ class Clients:
             self._granter.status = before.access
         for step in await self._granter.bring(wanted, everybody, self.connect):
             note = f"client {step.client} may now: {shown(step.access)}"
-            await self._platform.tell(EventReason.ACCESS_CHANGED, note)
+            await self._platform.report(EventReason.ACCESS_CHANGED, note)
 
     def _are_rights_set(self) -> bool:
         """Whether new clients already have the rights that the resource gives them."""

@@ -23,10 +23,10 @@ TIMEOUT_MS: Final = 5_000
 class AgreedSettings:
     """Reconciles one cluster's document settings. `want` never waits. Call `close` at the end."""
 
-    def __init__(self, connect: Callable[[], Client], tell: Callable[[str], None]) -> None:
+    def __init__(self, connect: Callable[[], Client], report: Callable[[str], None]) -> None:
         """`connect` makes a client with an administrator's rights; raises BadCluster, OSError."""
         self._connect = connect
-        self._tell = tell
+        self._report = report
         self._task: asyncio.Task[None] | None = None
         self._held: DocumentSettings | None = None
         self._next_s = 0.0
@@ -52,11 +52,11 @@ class AgreedSettings:
             async with self._connect() as client:
                 if await client.document_settings(timeout_ms=TIMEOUT_MS) != settings:
                     await client.set_document_settings(settings, timeout_ms=TIMEOUT_MS)
-                    self._tell(f"settings of documents agreed: {len(settings.rules)} strategies")
+                    self._report(f"settings of documents agreed: {len(settings.rules)} strategies")
         except (errors.DWCPError, OSError) as error:
             problem = f"the settings of documents could not be agreed: {error}"
             if problem != self.problem:
-                self._tell(problem)
+                self._report(problem)
             self.problem, self._next_s = problem, time.monotonic() + AGAIN_S
             return
         self._held, self.problem = settings, ""

@@ -69,30 +69,32 @@ class Executor:
         return True
 
     async def _do(self, step: Step, seen: Situation, out: Rollout) -> None:
-        platform, tell = self._platform, self._platform.tell
+        platform, report = self._platform, self._platform.report
         match step:
             case steps.EnsureKeys():
                 await platform.create_keys()
-                await tell(EventReason.KEYS_CREATED, "created keys and one-time tokens")
+                await report(EventReason.KEYS_CREATED, "created keys and one-time tokens")
             case steps.CreateVolume(member):
                 await platform.ensure_volume(member)
-                await tell(EventReason.VOLUME_CREATED, f"created the volume of {member}")
+                await report(EventReason.VOLUME_CREATED, f"created the volume of {member}")
             case steps.GrowVolume(member):
                 await platform.ensure_volume(member)
                 size = platform.state.cluster.spec.storage.size
-                await tell(EventReason.VOLUME_GROWN, f"the volume of {member} grows to {size}")
+                await report(EventReason.VOLUME_GROWN, f"the volume of {member} grows to {size}")
             case steps.StartMember(member):
                 await platform.start_member(member, out.template, published=self._knows(member))
             case steps.StopMember(member):
                 if await platform.stop_member(member):
-                    await tell(EventReason.MEMBER_STOPPED, f"{member} is stopped: spec.hibernate")
+                    await report(EventReason.MEMBER_STOPPED, f"{member} is stopped: spec.hibernate")
             case steps.RollMember(member):
                 await self._restart(member, seen, out)
             case steps.ServeBackup():
                 await platform.serve_backup()
             case steps.DropBackup():
                 await platform.drop_backup()
-                await tell(EventReason.RESTORED, "every member has taken its state from the backup")
+                await report(
+                    EventReason.RESTORED, "every member has taken its state from the backup"
+                )
             case _ if isinstance(step, steps.ABOUT_GENESIS):
                 await self._agree(step)
             case _:
@@ -110,16 +112,16 @@ class Executor:
                 f"{member} is restarted: {reason}, revision {out.template.revision}; "
                 f"{seen.agreed.primary or 'nobody'} leads"
             )
-            await self._platform.tell(EventReason.MEMBER_ROLLED, note)
+            await self._platform.report(EventReason.MEMBER_ROLLED, note)
 
     async def _agree(self, step: Step) -> None:
         """Steps towards a genesis that all members have signed, and clients can read."""
-        genesis, tell = self._genesis, self._platform.tell
+        genesis, report = self._genesis, self._platform.report
         match step:
             case steps.CreateGenesis():
                 await genesis.create(self._observer.identities)
                 note = f"genesis record created, cluster id {self._platform.state.cluster_id}"
-                await tell(EventReason.GENESIS_CREATED, note)
+                await report(EventReason.GENESIS_CREATED, note)
             case steps.AdoptGenesis(member):
                 found = await self._observer.genesis_of(member)
                 if found is not None:
@@ -127,7 +129,7 @@ class Executor:
                     await genesis.adopt(found, chain)
                     names = ", ".join(m.name for m in chain.current.members)
                     note = f"genesis taken over from {member}; epoch {chain.current.epoch}: {names}"
-                    await tell(EventReason.GENESIS_ADOPTED, note)
+                    await report(EventReason.GENESIS_ADOPTED, note)
             case steps.DeliverGenesis(member):
                 assert genesis.signed is not None, "the record is stored before it is delivered"
                 probe = self._observer.probe(member)
@@ -137,30 +139,30 @@ class Executor:
             case steps.CompleteGenesis():
                 await genesis.publish()
                 note = "all members have signed the genesis: clients can connect"
-                await tell(EventReason.GENESIS_PUBLISHED, note)
+                await report(EventReason.GENESIS_PUBLISHED, note)
 
     async def _change(self, step: Step, seen: Situation) -> None:
         """Steps that change the members (docs/how-to/members.md)."""
-        changes, tell = self._changes, self._platform.tell
+        changes, report = self._changes, self._platform.report
         match step:
             case steps.InviteMember(member):
                 await changes.invite(member)
                 note = f"{member} is invited, and copies the members' state"
-                await tell(EventReason.MEMBER_INVITED, note)
+                await report(EventReason.MEMBER_INVITED, note)
             case steps.AnnounceMembers(members):
-                await changes.tell("/dwcp/v1/learners", members)
+                await changes.send_order("/dwcp/v1/learners", members)
             case steps.OrderMembers(members):
-                await changes.tell("/dwcp/v1/orders", members)
+                await changes.send_order("/dwcp/v1/orders", members)
                 note = f"the next members are {', '.join(members)}{_why(seen)}"
-                await tell(EventReason.MEMBERS_ORDERED, note)
+                await report(EventReason.MEMBERS_ORDERED, note)
             case steps.ChangeKey(member):
                 await changes.change_key(member)
                 note = f"{member} has a new identity key, which counts from the next epoch on"
-                await tell(EventReason.KEY_CHANGED, note)
+                await report(EventReason.KEY_CHANGED, note)
             case steps.RemoveMember(member):
                 if await self._platform.stop_member(member):
                     note = f"{member} is no longer a member: it is stopped, and its volume kept"
-                    await tell(EventReason.MEMBER_REMOVED, note)
+                    await report(EventReason.MEMBER_REMOVED, note)
             case _:
                 raise AssertionError(f"{step} is not an action")
 

@@ -42,7 +42,7 @@ class MemberChanges:
         if said is not None:
             raise DeliveryRefusedError(f"{member} does not join: {said}")
 
-    async def tell(self, path: str, names: tuple[str, ...]) -> None:
+    async def send_order(self, path: str, names: tuple[str, ...]) -> None:
         """Give every member the order for these members, to announce them or to carry it out.
 
         Raises ProbeError when no member accepts it.

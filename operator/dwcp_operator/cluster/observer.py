@@ -76,10 +76,10 @@ class Observer:
         status = self._platform.state.status
         known = status.membership if status is not None else None
         await self._follow(known.epoch if known is not None else 0)
-        members = await self._look()
+        members = await self._observe_members()
         newest = max((m.report.epoch for m in members if m.report is not None), default=0)
         if await self._follow(newest):
-            members = await self._look()  # some may sign with another key now
+            members = await self._observe_members()  # some may sign with another key now
         joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         signed = self._genesis.signed is not None
         backup = await self._platform.served_backup(begun=signed)
@@ -96,7 +96,7 @@ class Observer:
             former=self._platform.state.strangers,
         )
 
-    async def _look(self) -> list[MemberObserved]:
+    async def _observe_members(self) -> list[MemberObserved]:
         return await asyncio.gather(*map(self._member, self._members))
 
     # --- epochs ----------------------------------------------------------------------------------

@@ -112,24 +112,24 @@ class Reconciler:
         try:
             return await self._round(full=full)
         except UnreadableError as error:
-            return await self._tell_unusable(EventReason.RESOURCE_UNREADABLE, error)
+            return await self._report_unusable(EventReason.RESOURCE_UNREADABLE, error)
         except StoreError as error:
-            return await self._tell_unusable(EventReason.ACTION_FAILED, error)
+            return await self._report_unusable(EventReason.ACTION_FAILED, error)
         finally:
             kind = "full" if full else "members"
             self._metrics.rounds.labels(kind).observe(time.monotonic() - began)
 
-    async def _tell_unusable(self, reason: EventReason, error: Exception) -> float:
+    async def _report_unusable(self, reason: EventReason, error: Exception) -> float:
         """Keys, genesis or the resource itself cannot be used: nothing is done until they can."""
         self._metrics.errors.labels(type(error).__name__).inc()
-        await self._platform.tell_unusable(reason, str(error))
+        await self._platform.report_unusable(reason, str(error))
         return RESYNC_S
 
     async def _round(self, *, full: bool) -> float | None:
         if full and not await self._read():
             return None
         out = rollout(self._platform.state.cluster, self._platform.state.status)
-        seen = await self._look(out)
+        seen = await self._observe_and_plan(out)
         known = seen.observed.membership
         if known is not None and known.members != seen.desired.members:
             return await self._round(full=True)  # another epoch: the members have changed
@@ -151,7 +151,7 @@ class Reconciler:
             self._agreed.want(documents.settings())
         trouble = self._lasting_trouble()
         if trouble and trouble != self._told:
-            await self._platform.tell(EventReason.ACTION_FAILED, trouble, kind="Warning")
+            await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
         self._told = trouble
         await self._write(seen, out, trouble)
         return self._delay_s(seen.steps)
@@ -173,7 +173,7 @@ class Reconciler:
         self._read_at, self._stale = began, False
         return True
 
-    async def _look(self, out: Rollout) -> Situation:
+    async def _observe_and_plan(self, out: Rollout) -> Situation:
         """Observe the members, and plan."""
         wanted = self._wanted(out)
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
@@ -190,12 +190,12 @@ class Reconciler:
         wanted = with_settings(asked, record, cluster.spec)
         return replace(wanted, settings=(*wanted.settings, *self._executor.clients.pending()))
 
-    async def look(self) -> ClusterStatus | None:
+    async def current_status(self) -> ClusterStatus | None:
         """The status as it would be written now; nothing is done. None without a resource."""
         if not await self._read():
             return None
         out = rollout(self._platform.state.cluster, self._platform.state.status)
-        return self._status(await self._look(out), out)
+        return self._status(await self._observe_and_plan(out), out)
 
     async def observe(self) -> tuple[Observed, RecordChain] | None:
         """The planner's input and the verified records, for a preview. None without a genesis."""
@@ -239,7 +239,7 @@ class Reconciler:
             return
         self._written_at = time.monotonic()
         for told in transitions(before, after):
-            await self._platform.tell(told.reason, told.note, kind=told.kind)
+            await self._platform.report(told.reason, told.note, kind=told.kind)
 
     def _status(self, seen: Situation, out: Rollout) -> ClusterStatus:
         state, now = self._platform.state, utc_now()

@@ -81,7 +81,7 @@ class BackupReconciler:
         self._show_deadline(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
         for pod in pods:
-            await self._look(raw, pod)
+            await self._finish_attempt(raw, pod)
         return LOOK_S if pods else await self._start_when_due(raw, wanted)
 
     def _show_deadline(self, raw: Object, wanted: DWCPBackup) -> None:
@@ -102,7 +102,7 @@ class BackupReconciler:
 
     # --- attempts --------------------------------------------------------------------------------
 
-    async def _look(self, raw: Object, pod: Object) -> None:
+    async def _finish_attempt(self, raw: Object, pod: Object) -> None:
         """Write down how an attempt ended, then remove its Pod and its permit."""
         if is_going(pod):
             return

@@ -29,7 +29,7 @@ class Health:
             return f"a cluster's last round ended {self.age_s:.0f} s ago"
         return None
 
-    def hindrance(self) -> str | None:
+    def why_not_ready(self) -> str | None:
         """Why the operator is not ready."""
         if self.contact_age_s > CONTACT_S_MAX:
             return f"no response from the API server for {self.contact_age_s:.0f} s"
@@ -39,8 +39,8 @@ class Health:
 class HealthServer:
     """Serves the three endpoints on one port."""
 
-    def __init__(self, look: Callable[[], Health], metrics: OperatorMetrics) -> None:
-        self._look = look
+    def __init__(self, health: Callable[[], Health], metrics: OperatorMetrics) -> None:
+        self._health = health
         self._metrics = metrics
         app = web.Application()
         app.router.add_get("/healthz", self._healthz)
@@ -60,15 +60,15 @@ class HealthServer:
         await self._runner.cleanup()
 
     async def _healthz(self, _request: web.Request) -> web.Response:
-        health = self._look()
+        health = self._health()
         return _answer(health, health.problem())
 
     async def _readyz(self, _request: web.Request) -> web.Response:
-        health = self._look()
-        return _answer(health, health.hindrance())
+        health = self._health()
+        return _answer(health, health.why_not_ready())
 
     async def _render(self, _request: web.Request) -> web.Response:
-        health = self._look()
+        health = self._health()
         self._metrics.leads.set(health.leads)
         self._metrics.age.set(health.age_s or 0.0)
         return web.Response(body=self._metrics.render(), headers={"Content-Type": CONTENT_TYPE})

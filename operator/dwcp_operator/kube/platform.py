@@ -139,11 +139,11 @@ class KubePlatform:
         self._remember(replace(found, raw=written))
         return True
 
-    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
+    async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Post an Event."""
         await self._events.post(self._subject, reason, note, kind=kind)
 
-    async def tell_unusable(self, reason: EventReason, problem: str) -> None:
+    async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Post an Event, once, and show the problem in the condition Degraded."""
         raw = await self._writer.api.get(CLUSTER, self._namespace, self._name)
         if raw is None:
@@ -227,7 +227,7 @@ class KubePlatform:
                 self._metrics.restarts.labels(str(reason)).inc()
                 code = terminated.get("exitCode", "unknown")
                 note = f"{member} ended: {reason} (exit code {code}); restart number {count}"
-                await self.tell(EventReason.MEMBER_RESTARTED, note, kind="Warning")
+                await self.report(EventReason.MEMBER_RESTARTED, note, kind="Warning")
         self._restarts = seen
 
     # --- members ---------------------------------------------------------------------------------
@@ -277,7 +277,7 @@ class KubePlatform:
             await self._create_token(name)
         body = pod(subject, name, self._settings.pod, template, with_token=not published)
         await self._writer.create(body)
-        await self.tell(EventReason.MEMBER_STARTED, f"created the Pod {name}")
+        await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Evict the member's Pod, once the API server would accept its successor."""

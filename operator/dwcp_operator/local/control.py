@@ -53,10 +53,12 @@ Emit = Callable[[str], None]
 # --- status ----------------------------------------------------------------------------------
 
 
-async def look(layout: Layout) -> ClusterStatus:
+async def observe(layout: Layout) -> ClusterStatus:
     """Ask the members for the cluster's status. This needs no supervisor. Raises LocalError."""
     async with aiohttp.ClientSession() as http:
-        status = await Reconciler(read_only_platform(layout), http, OperatorMetrics()).look()
+        status = await Reconciler(
+            read_only_platform(layout), http, OperatorMetrics()
+        ).current_status()
     assert status is not None, "the directory was opened"
     return status
 

@@ -32,7 +32,7 @@ class LocalGateway:
         self._stopped_at = 0.0
         self._answers = False
 
-    def look(self, variables: Mapping[str, str]) -> None:
+    def ensure_running(self, variables: Mapping[str, str]) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
         A gateway that runs with other environment `variables` is restarted.

@@ -51,7 +51,7 @@ class MemberProcesses:
         """Process ids of the members that run."""
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
-    def look(self, name: str) -> Run:
+    def poll(self, name: str) -> Run:
         """The current state of a member's process. Detects that it has stopped."""
         run, now = self._runs.setdefault(name, Run()), time.monotonic()
         if run.process is not None and not run.process.running():
@@ -66,7 +66,7 @@ class MemberProcesses:
 
     def note_ready(self, name: str, *, ready: bool) -> None:
         """Remember since when a member is ready."""
-        run, now = self.look(name), time.monotonic()
+        run, now = self.poll(name), time.monotonic()
         if not ready:
             run.ready_since = None
         elif run.ready_since is None:
@@ -84,7 +84,7 @@ class MemberProcesses:
         variables: Mapping[str, str] | None = None,
     ) -> None:
         """Start a member, unless its ports are taken, which counts as a failed attempt."""
-        run = self.look(member.name)
+        run = self.poll(member.name)
         if run.process is not None:
             return
         taken = [port for port in member.own_ports if not ports.is_free(port)]
@@ -100,7 +100,7 @@ class MemberProcesses:
 
     def stop(self, name: str) -> bool:
         """Ask a member to stop; kill it when it takes too long. True the first time."""
-        run, now = self.look(name), time.monotonic()
+        run, now = self.poll(name), time.monotonic()
         if run.process is None:
             return False
         if run.stop_asked_at is None:

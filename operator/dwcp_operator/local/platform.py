@@ -137,12 +137,12 @@ class LocalPlatform:
             if member.ready:
                 self._layout.token(member.name).unlink(missing_ok=True)
 
-    async def tell(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
+    async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Write a line."""
         del reason, kind
         self._emit(note)
 
-    async def tell_unusable(self, reason: EventReason, problem: str) -> None:
+    async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Write the problem, once."""
         del reason
         if problem != self._told:
@@ -170,7 +170,7 @@ class LocalPlatform:
 
     def member(self, name: str) -> MemberObserved:
         """Its directory and its process."""
-        run, place = self._processes.look(name), self._ports(name)
+        run, place = self._processes.poll(name), self._ports(name)
         ready_ms = 0 if run.ready_since is None else _ms_since(run.ready_since)
         running = run.process is not None
         return MemberObserved(
@@ -253,7 +253,7 @@ class LocalPlatform:
 
     async def stop_member(self, name: str) -> bool:
         """Stop a process. For a former member, also erase its key and release its ports."""
-        if self._processes.look(name).process is not None:
+        if self._processes.poll(name).process is not None:
             return self._processes.stop(name)
         if name in self.state.strangers:
             (self._layout.volume(name) / IDENTITY_FILE).unlink(missing_ok=True)

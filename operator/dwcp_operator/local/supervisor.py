@@ -91,7 +91,7 @@ class Supervisor:
                     reconciler.touch()
                 delay_s = await reconciler.round()
                 self._platform.note_ready()
-                self._gateway.look(self._platform.gateway_variables)
+                self._gateway.ensure_running(self._platform.gateway_variables)
                 if (status := self._platform.status) is not None:
                     self._on_status(status)
                 busy = delay_s is not None and delay_s < IDLE_S

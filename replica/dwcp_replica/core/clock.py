@@ -29,17 +29,17 @@ class ListeningClock:
     """
 
     def __init__(self) -> None:
-        self._looked_s: float | None = None
+        self._read_s: float | None = None
         self._now_s = 0.0
         self._to_count_s = 0.0
 
-    def look(self, monotonic_s: float, due_s: float) -> float:
+    def advance(self, monotonic_s: float, due_s: float) -> float:
         """The engine's time at this reading of a monotonic clock, which was due at `due_s`."""
-        if self._looked_s is None:
-            self._looked_s = self._now_s = monotonic_s
-        passed_s = max(0.0, monotonic_s - self._looked_s)
-        heard_s = max(0.0, due_s - self._looked_s) + LATE_S
-        self._looked_s += passed_s
+        if self._read_s is None:
+            self._read_s = self._now_s = monotonic_s
+        passed_s = max(0.0, monotonic_s - self._read_s)
+        heard_s = max(0.0, due_s - self._read_s) + LATE_S
+        self._read_s += passed_s
         if passed_s > heard_s and self._to_count_s <= 0.0:
             self._to_count_s = COUNTED_PER_LEFT_OUT * (passed_s - heard_s)
             passed_s = heard_s

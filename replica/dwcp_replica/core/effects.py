@@ -314,7 +314,7 @@ class EpochEntered:
 
 
 @dataclass(frozen=True, slots=True)
-class VoiceFound:
+class Unmuted:
     """A replica that had lost the end of its log can sign again, beginning with this epoch."""
 
     epoch: int
@@ -345,7 +345,7 @@ Event = (
     | Halted
     | EpochSealed
     | EpochEntered
-    | VoiceFound
+    | Unmuted
     | Retired
 )
 

@@ -73,7 +73,7 @@ class Gossip:
         self.exchanges.add(link)
         self._control[link] = deque(maxlen=CONTROL_MAX)
         if link < CLIENTS:
-            self.tell(link, Digests(self.parts.digests()))
+            self.send_control(link, Digests(self.parts.digests()))
 
     def disconnect(self, link: Link) -> None:
         """A connection is closed. The link of a client is never used again."""
@@ -154,7 +154,7 @@ class Gossip:
             self._next_round_ms = now_ms + ROUND_MS
             digests = Digests(self.parts.digests())
             for link in self._chosen(self._members()):
-                self.tell(link, digests)
+                self.send_control(link, digests)
 
     def say(self, link: Link, now_ms: int) -> bytes | None:
         """Return the next frame for a link, or None."""
@@ -190,7 +190,7 @@ class Gossip:
             pool.pop(self._draw(len(pool)))
         return pool
 
-    def tell(self, link: Link, message: Control) -> None:
+    def send_control(self, link: Link, message: Control) -> None:
         """Send a message to a link before all others."""
         control = self._control.get(link)
         if control is not None:
@@ -204,7 +204,7 @@ class Gossip:
         """
         control = self._control.get(link)
         if control is not None and not any(isinstance(one, ImagePart) for one in control):
-            self.tell(link, self.images.part(ask))
+            self.send_control(link, self.images.part(ask))
 
     def _compare(self, link: Link, message: Digests) -> None:
         for part, (ours, theirs) in enumerate(
@@ -212,7 +212,7 @@ class Gossip:
         ):
             if ours != theirs:
                 for versions in self.parts.shown(part):
-                    self.tell(link, versions)
+                    self.send_control(link, versions)
 
     def _compare_versions(self, link: Link, message: Versions, now_ms: int) -> None:
         theirs = {version.document: version.state for version in message.versions}

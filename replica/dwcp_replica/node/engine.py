@@ -253,7 +253,7 @@ class Engine:
             finally:
                 del self._awaited[held]
 
-    def _look(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake only the tasks whose condition is true."""
         for held, condition in self._awaited.items():
             if held.done():
@@ -276,7 +276,7 @@ class Engine:
                 await self._release_group()
             if self._filling:
                 self._filled.set()
-            self._look()
+            self._wake_waiters()
             if not self._has_room():
                 await self.until(self._has_room)
 
@@ -321,7 +321,7 @@ class Engine:
         """Tell the core the time if one of its timers is due, or if its clock is late."""
         now_s = time.monotonic()
         if now_s >= self._next_tick_s or now_s - self._tick_s >= CLOCK_S_MAX:
-            self._tick_s, self._core_s = now_s, self._clock.look(now_s, self._next_tick_s)
+            self._tick_s, self._core_s = now_s, self._clock.advance(now_s, self._next_tick_s)
             self._merge(self._core.step(Tick(int(self._core_s * 1000), int(time.time() * 1000))))
 
     def _merge(self, ready: Ready) -> None:
@@ -344,7 +344,7 @@ class Engine:
             self._filled.clear()
             while self._filling and not self._releasing:
                 await self._release_group()
-                self._look()
+                self._wake_waiters()
 
     async def _release_group(self) -> None:
         """Complete the group that was filled; the next one begins to fill."""

@@ -104,7 +104,7 @@ class FrontierVoter:
         self._voted: dict[str, tuple[Frontier, float]] = {}
         self._looked: dict[str, tuple[object, ...]] = {}
         self._stamp_ms = 0
-        self._fetcher = ImageFetcher(documents.gossip.tell)
+        self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image = self._fetcher.take
 
     async def run(self) -> None:
@@ -234,13 +234,13 @@ class FrontierVoter:
                 return
             document = self._documents.store.document(name)
             stranded = document.adopt(found)
-        self._tell(document, stranded)
+        self._report_collection(document, stranded)
         self._drawn.pop(name, None)
         self._voted.pop(name, None)
         self._looked.pop(name, None)
         await self._documents.rewrite(document)
 
-    def _tell(self, document: Document, stranded: Sequence[Operation]) -> None:
+    def _report_collection(self, document: Document, stranded: Sequence[Operation]) -> None:
         self._metrics.document_collected.inc()
         self._metrics.document_stranded.inc(len(stranded))
         extra = {"document": document.name, "stranded": len(stranded)}

@@ -150,7 +150,7 @@ class ModeAgent:
         standing = self._engine.standing
         record, me = standing.record, standing.me
         leads = me is not None and self._engine.takes_part and standing.primary == me
-        may = self._turns.look(_now_ms(), leads=leads, rotates=record.protocol == "pbft")
+        may = self._turns.note_role(_now_ms(), leads=leads, rotates=record.protocol == "pbft")
         if me is None or not may or Feature.PLACE not in self._features:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])

@@ -19,7 +19,7 @@ from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.store import Store
-from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, look
+from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, read_page
 
 PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
@@ -169,7 +169,7 @@ class PendingPulls:
             self._drop((waiting.answer, waiting.pull.watch))
             waiting.answer(self._deny(waiting.request))
             return
-        seen = look(
+        seen = read_page(
             self._store.key_store.keys,
             pull,
             bytes_max=PAGE_BYTES_MAX,

@@ -85,7 +85,7 @@ class ReplicaProcess:
         self._api = ApiServer(self, self.metrics, self._spans.announced if self._spans else None)
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
-        self._hindrance: str | None = None
+        self._why_not_started: str | None = None
         self._removed = False
 
     async def run(self) -> int:
@@ -199,18 +199,18 @@ class ReplicaProcess:
         if directory.invitation is not None:
             return True  # a joining member gets the state from the others
         while source is not None and restore_backup.is_due(directory, signed):
-            self._hindrance = f"taking the state from {source}"
+            self._why_not_started = f"taking the state from {source}"
             try:
                 await restore_backup.restore(directory, signed, source, self.config.machine)
             except restore_backup.RestoreError as error:
-                self._hindrance = f"the backup cannot be restored: {error}"
+                self._why_not_started = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})
                 with suppress(TimeoutError):
                     async with asyncio.timeout(restore_backup.AGAIN_S):
                         await self._stop.wait()
             if self._stop.is_set():
                 return False
-        self._hindrance = None
+        self._why_not_started = None
         return True
 
     async def _recover(self) -> RunningReplica:
@@ -306,8 +306,8 @@ class ReplicaProcess:
         if self.record is None:
             return "waiting for the genesis"
         if self.running is None:
-            return self._hindrance or "reading the log"
-        return self.running.hindrance()
+            return self._why_not_started or "reading the log"
+        return self.running.why_not_voting()
 
     def identity(self) -> Identity | None:
         """Key, certificate, proof and MAC; None when the directory cannot be used."""

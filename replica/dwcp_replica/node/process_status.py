@@ -48,11 +48,11 @@ def status(
     config: NodeConfig,
     started_at: datetime,
     phase: Phase,
-    hindrance: str | None,
+    why_not_voting: str | None,
     record: EpochRecord | None,
     running: RunningReplica | None,
 ) -> StatusView:
-    """The status of a process in any phase. `hindrance` is the reason why it does not vote."""
+    """The status of a process in any phase. `why_not_voting` is the reason why it does not vote."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:
@@ -62,9 +62,9 @@ def status(
         namespace=config.namespace,
         name=config.name,
         phase=phase,
-        reason=hindrance,
-        ready=hindrance is None,
-        healthy=(illness := illness_of(hindrance, running)) is None,
+        reason=why_not_voting,
+        ready=why_not_voting is None,
+        healthy=(illness := illness_of(why_not_voting, running)) is None,
         illness=illness,
         disk_free_bytes=_disk_free_bytes(config.data),
         version=VERSION,
@@ -74,17 +74,19 @@ def status(
     )
 
 
-def illness_of(hindrance: str | None, running: RunningReplica | None) -> str | None:
+def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> str | None:
     """What keeps a process from committing; None while it commits, or is idle and able to."""
-    if hindrance is not None:
-        return hindrance
+    if why_not_voting is not None:
+        return why_not_voting
     return "it does not run" if running is None else running.pulse.illness()
 
 
-def refresh(metrics: ReplicaMetrics, hindrance: str | None, running: RunningReplica | None) -> None:
+def refresh(
+    metrics: ReplicaMetrics, why_not_voting: str | None, running: RunningReplica | None
+) -> None:
     """Update the gauges."""
-    metrics.ready.set(hindrance is None)
-    metrics.healthy.set(illness_of(hindrance, running) is None)
+    metrics.ready.set(why_not_voting is None)
+    metrics.healthy.set(illness_of(why_not_voting, running) is None)
     if running is None:
         return
     standing = running.engine.standing

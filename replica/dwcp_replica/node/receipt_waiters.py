@@ -57,14 +57,14 @@ class ReceiptWaiters:
         while len(asked) > CLAIMS_MAX:
             del asked[next(iter(asked))]
         for member in self._gossip.members():
-            self._gossip.tell(member, Claim(claim.document, claim.operations))
+            self._gossip.send_control(member, Claim(claim.document, claim.operations))
 
     def answer(self, member: Link, claim: Claim) -> None:
         """Another member asks on behalf of a client."""
         made = (self._make(claim.document, operation) for operation in claim.operations)
         receipts = tuple(receipt for receipt in made if receipt is not None)
         if receipts:
-            self._gossip.tell(member, Receipts(receipts))
+            self._gossip.send_control(member, Receipts(receipts))
 
     def hand_over(self, member: Link, receipts: Sequence[Receipt]) -> None:
         """Relay another member's receipts, once per claim. Clients verify them."""

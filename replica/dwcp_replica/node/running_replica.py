@@ -44,9 +44,9 @@ from dwcp_replica.core.effects import (
     Submit,
     TransferDone,
     TransferStarted,
+    Unmuted,
     ViewChangeStarted,
     ViewEntered,
-    VoiceFound,
 )
 from dwcp_replica.core.epochs.directory import OUTSIDERS
 from dwcp_replica.durable import (
@@ -271,7 +271,7 @@ class RunningReplica:
             await self.engine.until(pulls.is_behind)
             pulls.catch_up()
 
-    def hindrance(self) -> str | None:
+    def why_not_voting(self) -> str | None:
         """Why this replica does not vote; None when it does."""
         if self.me is None:
             return self._outside()
@@ -486,7 +486,7 @@ class RunningReplica:
                 self._intake.refused(self._place(sender), reason)
                 extra = {"from": self._name(sender), "kind": kind, "reason": reason}
                 _log.debug("message-refused", extra=extra)
-            case EpochSealed() | EpochEntered() | VoiceFound() | Retired():
+            case EpochSealed() | EpochEntered() | Unmuted() | Retired():
                 self._publish_epoch(event)
             case TransferStarted() | TransferDone() | SourceLied():
                 self._publish_transfer(event)
@@ -514,15 +514,15 @@ class RunningReplica:
                 metrics.panics.labels(why).inc()
                 self._report("panic", term=term, reason=str(why))
 
-    def _publish_epoch(self, event: EpochSealed | EpochEntered | VoiceFound | Retired) -> None:
+    def _publish_epoch(self, event: EpochSealed | EpochEntered | Unmuted | Retired) -> None:
         match event:
             case EpochSealed(epoch, reason):
                 self._report("epoch-sealed", number=epoch, reason=reason)
             case EpochEntered():
                 self._entered(event)
-            case VoiceFound(epoch):
+            case Unmuted(epoch):
                 self.compactor.forgive()
-                self._report("voice-found", number=epoch)
+                self._report("unmuted", number=epoch)
             case Retired(epoch):
                 self._report("epoch-ready", number=epoch)
                 self._settled()

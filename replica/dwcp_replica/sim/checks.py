@@ -34,9 +34,9 @@ from dwcp_replica.core.effects import (
     Retired,
     StateDiverged,
     TransferDone,
+    Unmuted,
     ViewChangeStarted,
     ViewEntered,
-    VoiceFound,
 )
 from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.state import IN_FLIGHT_MAX, WINDOW_INTERVALS
@@ -50,7 +50,7 @@ from dwcp_replica.sim.scenario import Scenario, bearable
 from dwcp_replica.sim.watcher import Watcher
 from dwcp_replica.sim.workload import ALL_KEYS_END, KEYS
 from dwcp_replica.store.store import Outcome, Store
-from dwcp_replica.store.watch_events import look
+from dwcp_replica.store.watch_events import read_page
 
 
 class Violation(Exception):  # noqa: N818 - the field's word
@@ -328,9 +328,9 @@ class Checker:
     def _changed(self, host: Host, event: Event) -> None:
         """Check whether a mute member may sign again, and whether removed members may stop."""
         match event:
-            case VoiceFound(epoch):
+            case Unmuted(epoch):
                 if epoch <= self._promises[host.me].spoke_in:
-                    self._fail(host, f"voice: back in epoch {epoch}, where it may have voted")
+                    self._fail(host, f"unmuted: back in epoch {epoch}, where it may have voted")
             case Retired(epoch):
                 self._may_retire(host, epoch)
 
@@ -407,7 +407,9 @@ class Checker:
         keys = store.key_store.keys
         first = max(0, keys.head.compacted)
         pull = Pull(1, KEYS[0], ALL_KEYS_END, (max(0, first - 1), LAST))
-        truth = [event.kv for event in look(keys, pull, bytes_max=2**62, events_max=2**62).events]
+        truth = [
+            event.kv for event in read_page(keys, pull, bytes_max=2**62, events_max=2**62).events
+        ]
         told = [event.kv for event in watcher.events if event.kv.mod_revision >= first]
         if told != truth:
             raise Violation(f"watch: {client} was told {len(told)} events that are not the history")

@@ -258,7 +258,7 @@ class Engines:
                 node.executed.append(Executed(header.index, header.epoch, header.hash(), later))
                 due.append(self._applied(node, header.index))
             for told in ready.events:
-                self._told(told)
+                self._record_event(told)
 
     def _send(self, node: Node, me: int, ready: Ready, sent: list[int]) -> None:
         for out in ready.send:
@@ -276,7 +276,7 @@ class Engines:
         node.promises.states[index] = state
         return Applied(index, state)
 
-    def _told(self, event: object) -> None:
+    def _record_event(self, event: object) -> None:
         match event:
             case Halted(reason):
                 raise AssertionError(f"halted: {reason}")

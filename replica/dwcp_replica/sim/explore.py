@@ -159,7 +159,7 @@ class Search(Generic[Node]):
         if wrong or fresh:
             self.violation = wrong or self.judge(state)
         if self.violation:
-            self.trace = (*self._path(before), *self._told(how))
+            self.trace = (*self._path(before), *self._describe_steps(how))
         return fresh
 
     def full(self) -> bool:
@@ -190,7 +190,7 @@ class Search(Generic[Node]):
             trace=self.trace,
         )
 
-    def _told(self, how: How) -> list[str]:
+    def _describe_steps(self, how: How) -> list[str]:
         describe = self.cluster.engines.describe
         return [describe(one) if isinstance(one, int) else one for one in how]
 
@@ -200,7 +200,7 @@ class Search(Generic[Node]):
         while at is not None:
             at, how = self.came[at]
             if at is not None:
-                found += reversed(self._told(how))
+                found += reversed(self._describe_steps(how))
         return tuple(reversed(found))
 
 

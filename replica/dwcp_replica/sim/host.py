@@ -53,8 +53,8 @@ from dwcp_replica.core.effects import (
     Submit,
     Tick,
     TransferBegun,
+    Unmuted,
     ViewEntered,
-    VoiceFound,
 )
 from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.epochs.protocol_choice import Preference
@@ -93,7 +93,7 @@ class Reads(Protocol):
     def ask(self, client: bytes, pull: Pull, answer: Callable[[bytes, Page], None]) -> None:
         """A client's pull arrives."""
 
-    def look(self) -> None:
+    def answer_pulls(self) -> None:
         """Answer the pulls for which there are new events."""
 
     def clear(self) -> None:
@@ -310,7 +310,7 @@ class Host:
             number = 0 if self.number is None else self.number
             rejected = Rejected(envelope.digest(), *words, self.record.epoch, number, bytes(64))
             signed = signed_refusal(rejected, self.scope, self.signer, envelope.sig)
-            self._tell(envelope.client, signed)
+            self._send_to_client(envelope.client, signed)
         else:
             self.feed(Submit(envelope))
 
@@ -337,7 +337,7 @@ class Host:
             self._answer_query(query)
 
     def _answer_query(self, query: Query) -> None:
-        self._tell(query.client, self.reads.reply_to(query))
+        self._send_to_client(query.client, self.reads.reply_to(query))
 
     def may_read(self, operations: tuple[Read, ...]) -> bool:
         """True if this member has executed everything that it may have confirmed earlier."""
@@ -406,7 +406,7 @@ class Host:
 
     def _release(self, ready: Ready) -> None:
         for event in ready.events:
-            if isinstance(event, VoiceFound):  # from now on, the member's signatures count again
+            if isinstance(event, Unmuted):  # from now on, the member's signatures count again
                 self.observer.event(self, event)
                 self.disk.mute = None
         if self.liar is None:
@@ -437,7 +437,7 @@ class Host:
                 self._stable(event.index)
             elif isinstance(event, EpochEntered):
                 self._enter(event.certified.record.epoch)
-            if not isinstance(event, VoiceFound):  # was already reported above
+            if not isinstance(event, Unmuted):  # was already reported above
                 self.observer.event(self, event)
             if isinstance(event, Retired) and self._is_removed:
                 self.retire()
@@ -450,7 +450,7 @@ class Host:
         self.observer.executed(self, index, entry.header.hash(), outcomes)
         for outcome in outcomes:
             self._answer(outcome)
-        self.reads.look()
+        self.reads.answer_pulls()
         state = None
         if index % self.store.record.parameters.checkpoint_interval == 0:
             state = self.checkpoints.checkpoint()
@@ -514,11 +514,11 @@ class Host:
             signed = msgspec.structs.replace(reply, sig=sig)
             proof = self.core.proof_of(outcome.index)
             if self.genesis.trust != "Crash":
-                self._tell(outcome.client, signed)
+                self._send_to_client(outcome.client, signed)
             elif proof is not None:
-                self._tell(outcome.client, Committed(signed, *proof))
+                self._send_to_client(outcome.client, Committed(signed, *proof))
 
-    def _tell(self, client: bytes, message: ReplicaMessage) -> None:
+    def _send_to_client(self, client: bytes, message: ReplicaMessage) -> None:
         back = self.reply_to.get(client)
         if back is not None:
             self.world.deliver((self.name, "client"), 200, back, self.identity, message)

@@ -65,7 +65,7 @@ class _PlacementSimulation(Simulation):
         standing = host.core.standing()
         record, me = standing.record, standing.me
         leads = standing.active and me is not None and standing.primary == me
-        may = turns.look(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
+        may = turns.note_role(host.clock_ms, leads=leads, rotates=record.protocol == "pbft")
         to = self.better(host, record, me) if may and me is not None else None
         if me is not None and to is not None:
             turns.gave(host.clock_ms)

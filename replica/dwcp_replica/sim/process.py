@@ -37,7 +37,7 @@ class Process:
         """Return the engine's time. `clock_ms` is the machine's clock."""
         due_ms = self.due_ms
         self.read(clock_ms)
-        now_ms = round(self._clock.look(self.read_ms / 1000, due_ms / 1000) * 1000)
+        now_ms = round(self._clock.advance(self.read_ms / 1000, due_ms / 1000) * 1000)
         self.behind_ms = clock_ms - now_ms
         return now_ms
 

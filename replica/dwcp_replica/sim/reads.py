@@ -12,7 +12,7 @@ from dwcp.wire.query import Query, QueryReply, Read, decode_query_body, query_re
 from dwcp.wire.watch import LAST, Page, Pull, encode_events, page_signing_bytes
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.sim.host import Host
-from dwcp_replica.store.watch_events import is_news, look
+from dwcp_replica.store.watch_events import is_news, read_page
 
 PAGE_BYTES_MAX: Final = 1024
 PAGE_EVENTS_MAX: Final = 8
@@ -59,20 +59,20 @@ class MemberReads:
         """A client's pull arrives."""
         if self._host.up:
             self._waiting[client] = (pull, answer)
-            self.look()
+            self.answer_pulls()
 
     def clear(self) -> None:
         """All connections are lost."""
         self._waiting.clear()
 
-    def look(self) -> None:
+    def answer_pulls(self) -> None:
         """Answer the pulls for which there are new events."""
         host = self._host
         if host.store.target is not None or host.number is None:
             return
         for client, (pull, answer) in list(self._waiting.items()):
             keys = host.store.key_store.keys
-            seen = look(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
+            seen = read_page(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
             if not is_news(pull, seen):
                 continue
             if seen.upto[1] < LAST and not seen.compact_revision:

@@ -41,7 +41,7 @@ def covers(pull: Pull, key: bytes) -> bool:
     return key >= pull.key and (pull.range_end == FROM_KEY or key < pull.range_end)
 
 
-def look(
+def read_page(
     keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Place = (0, 0)
 ) -> PulledEvents:
     """Find the events for a pull. Examines at most `events_max` events.

@@ -89,7 +89,7 @@ def test_a_suspicion_of_f_plus_one_members_is_told_once() -> None:
 def test_liveness_is_lost_only_when_rounds_hang() -> None:
     away = Health(leads=True, age_s=1.0, contact_age_s=CONTACT_S_MAX + 1)
     assert away.problem() is None
-    assert "API server" in (away.hindrance() or "")
+    assert "API server" in (away.why_not_ready() or "")
     hung = Health(leads=True, age_s=AGE_S_MAX + 1, contact_age_s=0.0)
     assert "round" in (hung.problem() or "")
-    assert Health(leads=False, age_s=None, contact_age_s=0.0).hindrance() is None
+    assert Health(leads=False, age_s=None, contact_age_s=0.0).why_not_ready() is None

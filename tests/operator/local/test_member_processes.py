@@ -36,7 +36,7 @@ class Stage:
 
     def ended(self, name: str) -> Run:
         deadline = time.monotonic() + 30
-        while (run := self.processes.look(name)).process is not None:
+        while (run := self.processes.poll(name)).process is not None:
             assert time.monotonic() < deadline, "it did not end"
             time.sleep(0.02)
         return run
@@ -71,7 +71,7 @@ def test_a_taken_port_counts_as_a_failed_start(stage: Stage) -> None:
         thief.bind((ports.LOOPBACK, port))
         thief.listen()
         stage.start(2)
-    run = stage.processes.look("demo-2")
+    run = stage.processes.poll("demo-2")
     assert (run.process, run.attempts, run.last_exit) == (None, 1, None)
     assert stage.said == [f"demo-2 cannot start: another process has port {port}: stop it"]
 
@@ -83,7 +83,7 @@ def test_attempts_are_forgotten_after_a_steady_time(
     assert stage.ended(stage.start(0)).attempts == 1
     processes.note_ready("demo-0", ready=True)
     processes.note_ready("demo-0", ready=True)
-    assert processes.look("demo-0").attempts == 1, "ready, but not for long"
+    assert processes.poll("demo-0").attempts == 1, "ready, but not for long"
     monkeypatch.setattr(member_processes, "STEADY_S", 0.0)
     processes.note_ready("demo-0", ready=True)
-    assert processes.look("demo-0").attempts == 0
+    assert processes.poll("demo-0").attempts == 0

@@ -15,24 +15,24 @@ SECONDS = st.floats(0, 20) | st.floats(0, 0.1)
 
 def test_one_delay_is_left_out_however_long() -> None:
     clock = ListeningClock()
-    assert clock.look(100.0, 0.0) == 100.0
-    assert clock.look(100.1, 100.1) == pytest.approx(100.1)
-    assert clock.look(100.21, 100.2) == pytest.approx(100.21), "a little late is normal"
-    assert clock.look(109.0, 100.31) == pytest.approx(100.31 + LATE_S)
+    assert clock.advance(100.0, 0.0) == 100.0
+    assert clock.advance(100.1, 100.1) == pytest.approx(100.1)
+    assert clock.advance(100.21, 100.2) == pytest.approx(100.21), "a little late is normal"
+    assert clock.advance(109.0, 100.31) == pytest.approx(100.31 + LATE_S)
 
 
 def test_a_look_before_its_time_counts_in_full() -> None:
     clock = ListeningClock()
-    clock.look(100.0, 0.0)
-    assert clock.look(100.03, 100.1) == pytest.approx(100.03)
+    clock.advance(100.0, 0.0)
+    assert clock.advance(100.03, 100.1) == pytest.approx(100.03)
 
 
 def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
     clock, now_s = ListeningClock(), 100.0
-    began_s = clock.look(now_s, now_s)
+    began_s = clock.advance(now_s, now_s)
     for _ in range(1000):
         now_s += 0.2
-        counted_s = clock.look(now_s, now_s - 0.195)
+        counted_s = clock.advance(now_s, now_s - 0.195)
     assert (now_s - 100.0) / (counted_s - began_s) < 1.34
 
 
@@ -40,10 +40,10 @@ def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
 def test_time_never_goes_back_and_lags_within_bounds(looks: list[tuple[float, float]]) -> None:
     """Looks in any order with any delay; `due` may lie before the look that it follows."""
     clock, start_s = ListeningClock(), 1000.0
-    told = [clock.look(start_s, start_s)]
+    told = [clock.advance(start_s, start_s)]
     real = [start_s]
     for passed_s, due_after_s in looks:
-        told.append(clock.look(real[-1] + passed_s, real[-1] + due_after_s))
+        told.append(clock.advance(real[-1] + passed_s, real[-1] + due_after_s))
         real.append(real[-1] + passed_s)
     assert told == sorted(told)
     pauses = [b - a for a, b in itertools.pairwise(real)]

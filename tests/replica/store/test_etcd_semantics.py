@@ -39,7 +39,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.watch import LAST, Pull, WatchEvent, watched
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
-from dwcp_replica.store.watch_events import look
+from dwcp_replica.store.watch_events import read_page
 
 PROJECT = Path(__file__).resolve().parents[3]
 CASES = PROJECT.parent / "shared" / "conformance" / "etcd_semantics" / "cases.jsonl"
@@ -168,7 +168,7 @@ class Etcd:
             else:
                 assert not isinstance(self.run(request), Failure)
         pull = Pull(0, *interval, after, filters, prev_kv)
-        seen = look(self.store.keys, pull, bytes_max=UNLIMITED, events_max=UNLIMITED)
+        seen = read_page(self.store.keys, pull, bytes_max=UNLIMITED, events_max=UNLIMITED)
         if seen.compact_revision:
             ended = {"canceled": True, "compact_revision": seen.compact_revision}
             return created | ended | {"events": [], "no_more_events": True}

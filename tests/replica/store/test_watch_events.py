@@ -11,7 +11,7 @@ from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutReque
 from dwcp.wire.watch import LAST, Pull, WatchEvent
 from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.txn import check
-from dwcp_replica.store.watch_events import PulledEvents, look
+from dwcp_replica.store.watch_events import PulledEvents, read_page
 from replica.store.etcd_twin import Twin
 from replica.store.test_mvcc import ENDS, KEYS, START_MS, STEPS, make, run
 
@@ -33,7 +33,7 @@ def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[
     after = pull.after
     for _ in range(1000):
         again = Pull(0, pull.key, pull.range_end, after, pull.filters, pull.prev_kv)
-        seen = look(store.keys, again, bytes_max=bytes_max, events_max=events_max)
+        seen = read_page(store.keys, again, bytes_max=bytes_max, events_max=events_max)
         assert seen.compact_revision == 0
         found += seen.events
         if seen.upto == after:
@@ -56,11 +56,11 @@ def test_a_watch_sees_what_the_twin_saw(
         for change in twin.watch(start, key, end)
     ]
     assert pages(store, pull, bytes_max, events_max) == wanted
-    whole = look(store.keys, pull, bytes_max=2**62, events_max=ALL_EVENTS)
+    whole = read_page(store.keys, pull, bytes_max=2**62, events_max=ALL_EVENTS)
     assert whole == PulledEvents((max(start - 1, store.revision), LAST), tuple(wanted))
     for filters, kind in ((("NOPUT",), "DELETE"), (("NODELETE",), "PUT")):
         filtered = Pull(0, key, end, pull.after, filters, prev_kv=True)  # type: ignore[arg-type]
-        seen = look(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)
+        seen = read_page(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)
         assert list(seen.events) == [event for event in wanted if event.type == kind]
 
 
@@ -71,9 +71,9 @@ def test_a_watch_below_the_compaction_is_told_so() -> None:
     run(store, DeleteRangeRequest(b"k"))
     run(store, CompactionRequest(7))
     store.keys.collect(100)
-    below = look(store.keys, Pull(0, b"k", b"", (5, LAST)), bytes_max=100, events_max=100)
+    below = read_page(store.keys, Pull(0, b"k", b"", (5, LAST)), bytes_max=100, events_max=100)
     assert (below.compact_revision, below.events) == (7, ())
-    at = look(store.keys, Pull(0, b"k", b"", (6, LAST)), bytes_max=100, events_max=100)
+    at = read_page(store.keys, Pull(0, b"k", b"", (6, LAST)), bytes_max=100, events_max=100)
     assert [event.type for event in at.events] == ["DELETE"]
 
 
@@ -84,7 +84,7 @@ def test_a_put_and_a_deletion_in_one_revision_are_both_seen() -> None:
     inner = (TxnRequest(success=(put,)), TxnRequest(success=(delete,)))
     run(store, TxnRequest(success=inner))
     pull = Pull(0, b"k", b"", (1, LAST), prev_kv=True)
-    seen = look(store.keys, pull, bytes_max=1000, events_max=1000)
+    seen = read_page(store.keys, pull, bytes_max=1000, events_max=1000)
     assert [(event.type, event.kv.value) for event in seen.events] == [
         ("PUT", b"brief"),
         ("DELETE", b""),

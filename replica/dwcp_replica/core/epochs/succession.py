@@ -23,7 +23,7 @@ from dwcp_replica.core.effects import (
     EpochEntered,
     EvidenceFound,
     ReadAnswer,
-    VoiceFound,
+    Unmuted,
 )
 from dwcp_replica.core.epochs.keyring import ERASED, ErasedKey, Keys
 from dwcp_replica.core.epochs.mute import Muteness
@@ -101,8 +101,8 @@ def succeed(
         past.end(core, certified)
     signer, me = keys.of(record)
     mute = OUTSIDER if me is None else _mute(signer, muteness)
-    found_voice = mute is not None and me is not None and muteness.may_speak_in(record.epoch)
-    if found_voice:
+    unmuted = mute is not None and me is not None and muteness.may_speak_in(record.epoch)
+    if unmuted:
         muteness.end()
         mute = None
     number = NOBODY if me is None else me
@@ -118,8 +118,8 @@ def succeed(
     )
     _carry(core, new)
     new.emit(EpochEntered(certified, me))
-    if found_voice:
-        new.emit(VoiceFound(record.epoch))
+    if unmuted:
+        new.emit(Unmuted(record.epoch))
     return new
 
 

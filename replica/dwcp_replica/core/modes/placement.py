@@ -99,7 +99,7 @@ class Turns:
         """The minimum time since the last change."""
         return int(min(self.wait_ms * 2**self.returns, max(LONGEST_MS, self.wait_ms)))
 
-    def look(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
+    def note_role(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
         """Note whether this member leads. Returns True if it may pass the lead on.
 
         With `rotates` (PBFT), the lead may only be passing through this member, which then need not

@@ -96,7 +96,7 @@ def test_the_lead_is_given_away_once_in_a_while_and_more_seldom_when_it_comes_ba
     gave = []
     for now_ms in range(1, 10_000):
         # it comes back at once, every time
-        if turns.look(now_ms, leads=now_ms % 2 == 0, rotates=True):
+        if turns.note_role(now_ms, leads=now_ms % 2 == 0, rotates=True):
             turns.gave(now_ms)
             gave.append(now_ms)
     assert len(gave) == 6
@@ -107,13 +107,13 @@ def test_the_lead_is_given_away_once_in_a_while_and_more_seldom_when_it_comes_ba
 def test_a_day_forgives_that_the_lead_came_back() -> None:
     turns = Turns(wait_ms=100, since_ms=0, returns=3)
     turns.gave(1000)
-    assert not turns.look(1000 + LONGEST_MS, leads=False, rotates=True)
-    assert turns.look(1001 + LONGEST_MS, leads=True, rotates=True)
+    assert not turns.note_role(1000 + LONGEST_MS, leads=False, rotates=True)
+    assert turns.note_role(1001 + LONGEST_MS, leads=True, rotates=True)
     assert turns.waits_ms == 100
 
 
 @pytest.mark.parametrize("rotates", [True, False])
 def test_in_raft_a_new_leader_leads_for_a_while(*, rotates: bool) -> None:
     turns = Turns(wait_ms=100, since_ms=0)
-    assert turns.look(500, leads=True, rotates=rotates) is rotates
-    assert turns.look(600, leads=True, rotates=rotates)
+    assert turns.note_role(500, leads=True, rotates=rotates) is rotates
+    assert turns.note_role(600, leads=True, rotates=rotates)
