@@ -1,4 +1,4 @@
-"""A waiting pull gets its event, even if a state transfer comes in between."""
+"""One client's pull cannot make another client miss events."""
 
 from __future__ import annotations
 
@@ -6,37 +6,37 @@ import asyncio
 
 import pytest
 
-from client.loopback import Loopback, LoopbackMember
 from dwcp.wire.operations import PutRequest
-from dwcp.wire.watch import LAST, Page, Pull
-from dwcp_replica.api.reply_routes import Answer
-from dwcp_replica.node import pending_pulls
+from dwcp.wire.watch import LAST, Pull
+from dwcp_replica.node.pending_pulls import PendingPulls
+from replica.store.driver import ALICE, BOB, Driver, envelope
 
 
-def test_a_transfer_that_interrupts_the_answers_hides_no_event(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(pending_pulls, "SLICE_S_MAX", -1)
+@pytest.mark.parametrize("after", [(1, LAST - 1), (2**63 - 1, LAST - 1), (2**63 - 1, LAST)])
+def test_a_pull_may_begin_at_any_place(after: tuple[int, int]) -> None:
+    driver, pages = Driver(), []
+    driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
+    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls.enter(BOB.public_key, Pull(1, b"a", b"", after), pages.append)
+    asyncio.run(pulls._serve())
+    assert len(pages) == (after[0] == 1)
 
-    async def scenario() -> None:
-        loopback = Loopback(0)
-        member = LoopbackMember(loopback, 0)
-        store, pulls = member.store, member.pulls
-        pages: list[Answer] = []
 
-        def answer(page: Answer) -> None:
-            pages.append(page)
-            store.begin_transfer((store.applied_index, store.digest()))
+def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
+    driver = Driver()
+    session = driver.open()
+    pages = []
 
-        for watch in (1, 2):
-            pull = Pull(watch, b"watched", b"", (store.revision, LAST))
-            pulls.enter(loopback.members.client.public_key, pull, answer)
-        await pulls._serve()
-        store.key_store.execute(PutRequest(b"watched", b"value"), 1000)
-        await pulls._serve()
-        assert len(pages) == 1
-        store.end_transfer()
-        await pulls._serve()
-        assert [isinstance(page, Page) and b"value" in page.events for page in pages] == [True] * 2
+    def broken(_page: object) -> None:
+        raise RuntimeError("a bug")
 
-    asyncio.run(scenario())
+    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST)), broken)
+    pulls.enter(ALICE.public_key, Pull(1, b"a", b"", (1, LAST)), pages.append)
+    asyncio.run(pulls._serve())
+    driver.one(envelope(session, 1, PutRequest(b"a")))
+    with pytest.raises(RuntimeError, match="a bug"):
+        asyncio.run(pulls._serve())
+    driver.one(envelope(session, 2, PutRequest(b"a")))
+    asyncio.run(pulls._serve())
+    assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]

@@ -118,11 +118,16 @@ class PendingPulls:
         began_s = time.monotonic()
         due = self._due()
         for waiting in due:
-            self._answer(waiting)
+            try:
+                self._answer(waiting)
+            except Exception:
+                self._drop((waiting.answer, waiting.pull.watch))
+                self._arrived += due  # or their events would count as already examined
+                raise
             if time.monotonic() - began_s > SLICE_S_MAX:
                 await asyncio.sleep(0)
                 if self._store.target is not None:
-                    self._arrived += due  # or their events would count as already examined
+                    self._arrived += due
                     return
                 began_s = time.monotonic()
 

@@ -53,7 +53,7 @@ def read_page(
     if revision + (sub == LAST) < keys.head.compacted:
         return PulledEvents(upto=pull.after, compact_revision=keys.head.compacted)
     revision, sub = max(pull.after, quiet)
-    start = (revision, sub + 1) if sub < LAST else (revision + 1, 0)
+    start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
     found: list[WatchEvent] = []
     size_bytes = 0
     events = keys.events(start, keys.head.revision + 1)
