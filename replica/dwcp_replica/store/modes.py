@@ -159,15 +159,17 @@ class ModeTable:
         preference = Preference(PROTOCOL_OF[self.mode], PROTOCOL_OF[at_start])
         return None if preference.protocol == record.protocol else preference
 
-    def save(self) -> None:
-        """End an entry. Nothing is stored as long as nobody has reported or chosen anything.
+    def end_entry(self) -> None:
+        """Remember a fixed mode, so that automatic detection starts from it if it is enabled later.
 
-        A fixed mode is also stored here, so that automatic detection, if it is enabled later,
-        starts from the mode that was running. `enter` must not do this, because it may be called
-        ahead of time.
+        Only during an entry do all replicas use the same record. Between entries, one may already
+        know the next epoch, while another has fetched the state and still knows only an old one.
         """
         if self.state.mode is not self.mode:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
+
+    def save(self) -> None:
+        """Write the record. Nothing is stored as long as nobody has reported or chosen anything."""
         if self.state == self._first and self._saved is None:
             return
         data = encode(self.state)

@@ -201,6 +201,7 @@ class Store:
         self._sessions.collect(self.stamp_ms)
         for envelope in batch.envelopes:
             yield self._execute(envelope)
+        self.modes.end_entry()
         self.in_entry = False
 
     def lookup(self, envelope: Envelope, body: EnvelopeBody) -> Outcome | Refusal | None:

@@ -296,3 +296,18 @@ def test_a_cluster_that_never_reports_has_no_record_of_modes() -> None:
     store = Store(genesis_of(4, AUTO))
     store.apply(1, Batch(NOW_MS, ()))
     assert not [key for key, _ in store.records() if key.startswith(b"\x05")]
+
+
+def test_the_digest_does_not_depend_on_the_epoch_that_is_known_between_entries() -> None:
+    """A replica may know the next epoch early, or only an old one after a state transfer."""
+    log = Log(4)
+    for _ in range(3):
+        log.round([1, 1, 1, 1])
+    assert log.mode == "Datacenter"
+    digest = log.store.digest()
+    fixed = msgspec.structs.replace(log.genesis.parameters, modes=ModePolicy())
+    log.store.enter(msgspec.structs.replace(log.genesis, epoch=1, parameters=fixed))
+    assert log.store.digest() == digest
+    log.round([1, 1, 1, 1])
+    log.store.enter(msgspec.structs.replace(log.genesis, epoch=2))
+    assert log.mode == "Internet", "detection starts from the mode that ran"
