@@ -13,6 +13,8 @@ Entries can be created before their client is added.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from dwcp.wire.frontiers import FrontierGetRequest
 from dwcp.wire.operations import (
     Access,
@@ -37,7 +39,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.strategies import StrategiesSetRequest
 from dwcp_replica.store import failures
-from dwcp_replica.store.layout import ACCESS, ATTACHED, FROM_KEY, after, decoder, encode, signed
+from dwcp_replica.store.layout import ACCESS, FROM_KEY, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
 
 DOCUMENT_PREFIX = b"documents/"
@@ -49,10 +51,11 @@ _decode = decoder(Access)
 
 
 class AccessTable:
-    """The permissions of clients, by public key (32 bytes)."""
+    """The permissions of clients, by public key (32 bytes). `keys_of` lists a lease's keys."""
 
-    def __init__(self, records: UndoRecords) -> None:
+    def __init__(self, records: UndoRecords, keys_of: Callable[[int], tuple[bytes, ...]]) -> None:
         self._records = records
+        self._keys_of = keys_of
         self.clients: frozenset[bytes] | None = None
         """The public keys of the current epoch's clients. None: permissions are not checked."""
 
@@ -124,10 +127,6 @@ class AccessTable:
                 return all(_covered(entry, key, b"", write=False) for key in self._keys_of(id_))
             case _:
                 return True
-
-    def _keys_of(self, lease: int) -> list[bytes]:
-        prefix = ATTACHED + signed(lease)
-        return [key[9:] for key, _ in self._records.scan(prefix, after(prefix))]
 
 
 def _touches(entry: Access, key: bytes, range_end: bytes, *, shows: bool) -> bool:

@@ -32,6 +32,13 @@ def too_large(answer_bytes_max: int) -> Failure:
     )
 
 
+def too_expensive(keys_max: int) -> Failure:
+    """A transaction examined too many keys. Nothing was changed."""
+    return Failure(
+        8, f"the transaction examines more than {keys_max} keys: split it, or use narrower ranges"
+    )
+
+
 def too_many_leases(leases_max: int) -> Failure:
     """The maximum number of leases is reached."""
     return Failure(

@@ -57,6 +57,10 @@ from dwcp_replica.store.undo import UndoRecords
 EVENTS_PER_ENTRY: Final = 512
 """The number of compacted events that one entry deletes."""
 
+_SETTINGS_READS: Final = (AccessGetRequest, StrategiesGetRequest, FrontierGetRequest)
+_SETTINGS_BYTES_PER_KEY: Final = 256
+"""Decoding this many bytes of settings counts like examining one key."""
+
 _decode_head = decoder(KeyHead)
 
 
@@ -71,6 +75,7 @@ class KeyLimits:
     quota_bytes: int = 2 * 1024**3
     leases: int = 131_072
     service_gap_ms: int = 3000
+    transaction_keys: int = 200_000
 
 
 class KeyStore:
@@ -87,8 +92,8 @@ class KeyStore:
         head = KeyHead() if data is None else _decode_head(data)
         self.keys = Mvcc(self._records, head, limits.quota_bytes)
         self.leases = Leases(self.keys, self._records, limits.leases, limits.service_gap_ms)
-        self._transactions = Transactions(self.keys, self._records)
-        self.access = AccessTable(self._records)
+        self._transactions = Transactions(self.keys, self._records, limits.transaction_keys)
+        self.access = AccessTable(self._records, self.leases.attached)
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
         self._saved = data
@@ -162,6 +167,12 @@ class KeyStore:
         if result is None:
             result = self._execute(operation, answer_bytes_max)
             self.keys.end_revision()
+        if isinstance(operation, _SETTINGS_READS):
+            size_bytes = len(encode(result))
+            self.keys.looked_at += size_bytes // _SETTINGS_BYTES_PER_KEY
+            if size_bytes > answer_bytes_max:
+                return failures.too_large(answer_bytes_max), 0
+            return result, size_bytes
         if type(result) is LeaseTimeToLiveResponse:
             return result, sum(map(len, result.keys))
         if type(result) is LeaseLeasesResponse:

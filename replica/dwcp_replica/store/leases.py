@@ -149,7 +149,7 @@ class Leases:
         lease = self._alive(request.id)
         if lease is None:
             return LeaseTimeToLiveResponse(request.id)
-        keys = self._attached(request.id) if request.keys else ()
+        keys = self.attached(request.id) if request.keys else ()
         if sum(map(len, keys)) > answer_bytes_max:
             return failures.too_large(answer_bytes_max)
         left_ms = self._deadline_ms(lease) - self._stamp_ms
@@ -164,6 +164,13 @@ class Leases:
         still = tuple(id_ for id_ in due if self._alive(id_) is not None)
         later = (unsigned(key[9:]) for key, _ in self._records.scan(now, after(DUE)))
         return LeaseLeasesResponse((*still, *later))
+
+    def attached(self, id_: int) -> tuple[bytes, ...]:
+        """The keys that belong to a lease."""
+        prefix = ATTACHED + signed(id_)
+        keys = tuple(key[9:] for key, _ in self._records.scan(prefix, after(prefix)))
+        self._keys.looked_at += len(keys)
+        return keys
 
     # --- inside -------------------------------------------------------------------------------
 
@@ -191,18 +198,12 @@ class Leases:
         """
         return max(lease.deadline_ms, self._keys.head.restarted_ms + lease.ttl * 1000)
 
-    def _attached(self, id_: int) -> tuple[bytes, ...]:
-        prefix = ATTACHED + signed(id_)
-        keys = tuple(key[9:] for key, _ in self._records.scan(prefix, after(prefix)))
-        self._keys.looked_at += len(keys)
-        return keys
-
     def _end(self, id_: int) -> int:
         """Delete a lease and its keys in one revision. Returns the number of keys.
 
         The caller has removed the lease from DUE.
         """
-        keys = self._attached(id_)
+        keys = self.attached(id_)
         for key in keys:
             self._keys.delete(key)
         self._keys.end_revision()

@@ -65,6 +65,12 @@ RECOVERED_SIXTEENTHS: Final = 15
 COUNTED_MAX: Final = 2000
 """Up to this many keys or revisions are counted one by one."""
 
+BYTES_PER_KEY: Final = 8192
+"""Reading this many bytes of a record counts like examining one more key."""
+
+HELD_BYTES_MAX: Final = 32 * 1024**2
+"""A read holds at most about this much in memory, however large its range is."""
+
 _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "KEY": lambda kv: kv.key,
     "VERSION": lambda kv: kv.version,
@@ -124,6 +130,27 @@ def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
     if request.sort_order == "NONE" and request.sort_target == "KEY":
         return kvs
     return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
+
+
+def _gather(found: Iterable[KeyValue], request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
+    """Keep the keys that may be part of the answer, and count all. None if they are too large."""
+    is_filtered = _is_filtered(request)
+    drops_values = request.keys_only and request.sort_target != "VALUE"
+    kept: list[KeyValue] = []
+    count = size_bytes = 0
+    for kv in found:
+        count += 1
+        if is_filtered and _is_pruned(kv, request):
+            continue
+        kept.append(structs.replace(kv, value=b"") if drops_values else kv)
+        size_bytes += stored_bytes(kept[-1])
+        if size_bytes > HELD_BYTES_MAX:
+            if request.limit > 0:
+                kept = _sorted(kept, request)[: request.limit + 1]
+                size_bytes = sum(map(stored_bytes, kept))
+            if size_bytes > HELD_BYTES_MAX // 2:
+                return None, count
+    return kept, count
 
 
 class Mvcc:
@@ -199,10 +226,10 @@ class Mvcc:
         if (failure := self.check_range(request)) is not None:
             return failure
         kvs, count = self._fetch(request)
+        if kvs is None:
+            return failures.too_large(answer_bytes_max)
         if request.count_only:
             return RangeResponse(count=count)
-        if _is_filtered(request):
-            kvs = [kv for kv in kvs if not _is_pruned(kv, request)]
         kvs = _sorted(kvs, request)
         more = 0 < request.limit < len(kvs)
         if more:
@@ -218,7 +245,7 @@ class Mvcc:
     ) -> DeleteRangeResponse | Failure:
         """Delete keys, all in one revision."""
         low, high = bounds(LIVE, request.key, request.range_end)
-        gone = [(key[1:], _decode_live(data)) for key, data in self._records.scan(low, high)]
+        gone = [(key[1:], _decode_live(data)) for key, data in self._scan(low, high)]
         self.looked_at += len(gone)
         prev_kvs: tuple[KeyValue, ...] = ()
         if request.prev_kv:
@@ -256,11 +283,14 @@ class Mvcc:
     def live(self, key: bytes) -> Live | None:
         """Return the current version of a key, or None."""
         data = None if len(key) > MAX_KEY_BYTES else self._records.get(LIVE + key)
-        return None if data is None else _decode_live(data)
+        if data is None:
+            return None
+        self.looked_at += len(data) // BYTES_PER_KEY
+        return _decode_live(data)
 
     def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
         """Return the current versions of the keys in [key, range_end)."""
-        for _, data in self._records.scan(*bounds(LIVE, key, range_end)):
+        for _, data in self._scan(*bounds(LIVE, key, range_end)):
             self.looked_at += 1
             yield _decode_live(data).now
 
@@ -354,7 +384,7 @@ class Mvcc:
 
     def events(self, start: tuple[int, int], end: int) -> Iterator[tuple[tuple[int, int], Event]]:
         """Return the remaining events from a position on, up to (not including) revision `end`."""
-        for key, data in self._records.scan(event_key(*start), event_key(end)):
+        for key, data in self._scan(event_key(*start), event_key(end)):
             yield event_place(key), _decode_event(data)
 
     def at(self, key: bytes, revision: int, sub: int = _LAST) -> Version | None:
@@ -421,7 +451,14 @@ class Mvcc:
     def _event(self, place: tuple[int, int] | Place) -> Event:
         data = self._records.get(event_key(*place[:2]))
         assert data is not None, f"the event at {place} is not compacted"
+        self.looked_at += len(data) // BYTES_PER_KEY
         return _decode_event(data)
+
+    def _scan(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Read the records between two record keys. Large ones count as additional work."""
+        for record in self._records.scan(low, high):
+            self.looked_at += len(record[1]) // BYTES_PER_KEY
+            yield record
 
     def _seen(self, live: Live, moment: Place) -> Version | None:
         return live.now if live.tip.place <= moment else self._before(live.tip.place, moment)
@@ -440,8 +477,8 @@ class Mvcc:
             else:
                 return event.previous
 
-    def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue], int]:
-        """Read the needed keys in ascending order. Also returns the number of all matching keys."""
+    def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
+        """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
         fetch_max = _fetch_max(request)
         if 0 < request.revision <= self.head.revision - (not self._sub):
             return self._fetch_past(request, fetch_max)
@@ -449,36 +486,36 @@ class Mvcc:
             self.looked_at += 1
             live = self.live(request.key)
             kvs = [] if live is None else [shown(request.key, live.now)]
-            return kvs[:fetch_max], len(kvs)
+            return [kv for kv in kvs if not _is_pruned(kv, request)], len(kvs)
         low, high = bounds(LIVE, request.key, request.range_end)
-        found = self._records.scan(low, high)
-        kvs = [shown(key[1:], _decode_live(data).now) for key, data in islice(found, fetch_max)]
-        self.looked_at += len(kvs)
-        return kvs, len(kvs) if fetch_max is None else self._count(low, high)
+        found = (shown(key[1:], _decode_live(data).now) for key, data in self._scan(low, high))
+        kept, count = _gather(islice(found, fetch_max), request)
+        self.looked_at += count
+        return kept, count if fetch_max is None else self._count(low, high)
 
     def _count(self, low: bytes, high: bytes) -> int:
         """Count the keys between two record keys."""
-        count = sum(1 for _ in islice(self._records.scan(low, high), COUNTED_MAX + 1))
+        count = sum(1 for _ in islice(self._scan(low, high), COUNTED_MAX + 1))
         self.looked_at += min(count, COUNTED_MAX)
         return count if count <= COUNTED_MAX else self._index.count(low, high)
 
     def _fetch_past(
         self, request: RangeRequest, fetch_max: int | None
-    ) -> tuple[list[KeyValue], int]:
+    ) -> tuple[list[KeyValue] | None, int]:
         moment = (request.revision, _LAST, _LAST)
         seen = merge(
             self._past(LIVE, request, moment), self._past(DEAD, request, moment), key=_key_of
         )
-        kvs = list(islice(seen, fetch_max))
-        if fetch_max is None or len(kvs) < fetch_max:
-            return kvs, len(kvs)
+        kvs, count = _gather(islice(seen, fetch_max), request)
+        if fetch_max is None or count < fetch_max:
+            return kvs, count
         if not request.range_end or self.head.revision - request.revision > COUNTED_MAX:
-            return kvs, len(kvs) + sum(1 for _ in seen)
+            return kvs, count + sum(1 for _ in seen)
         return kvs, self._count_past(request)
 
     def _past(self, kind: bytes, request: RangeRequest, moment: Place) -> Iterator[KeyValue]:
         """The keys that existed at a moment, among those that exist now or among those deleted."""
-        for key, data in self._records.scan(*bounds(kind, request.key, request.range_end)):
+        for key, data in self._scan(*bounds(kind, request.key, request.range_end)):
             self.looked_at += 1
             if kind == LIVE:
                 version = self._seen(_decode_live(data), moment)

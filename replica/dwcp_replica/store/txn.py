@@ -10,6 +10,7 @@ All changes get the same revision. The steps are those of etcd:
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from operator import eq, gt, lt, ne
 from typing import Any, Final
@@ -103,12 +104,20 @@ class _Touched:
         self.puts: set[bytes] = set()
         self.deletes: list[tuple[bytes, bytes]] = []
 
-    def deletes_key(self, key: bytes) -> bool:
-        """True if a deletion includes the key.
+    def add_puts(self, keys: set[bytes]) -> bool:
+        """Add written keys. False if one of them is already written or deleted.
 
         As in etcd, open-ended deletions are not considered.
         """
-        return any(low <= key < high for low, high in self.deletes)
+        if not keys.isdisjoint(self.puts):
+            return False
+        self.puts |= keys
+        if not keys or not self.deletes:
+            return True
+        ordered = sorted(keys)  # nested transactions can hold too many keys to compare all pairs
+        return all(
+            bisect_left(ordered, low) >= bisect_left(ordered, high) for low, high in self.deletes
+        )
 
 
 def _writes_once(branch: tuple[TxnOperation, ...]) -> bool:
@@ -135,16 +144,11 @@ def _touched(branch: tuple[TxnOperation, ...]) -> _Touched | None:
             if side is None:
                 return None
             puts |= side.puts
-        if puts & found.puts or any(map(found.deletes_key, sorted(puts))):
+        if not found.add_puts(puts):
             return None
-        found.puts |= puts
         found.deletes += [pair for side in inner if side is not None for pair in side.deletes]
-    for operation in branch:
-        if isinstance(operation, PutRequest):
-            if operation.key in found.puts or found.deletes_key(operation.key):
-                return None
-            found.puts.add(operation.key)
-    return found
+    own = [operation.key for operation in branch if isinstance(operation, PutRequest)]
+    return found if len(set(own)) == len(own) and found.add_puts(set(own)) else None
 
 
 def _interval(request: DeleteRangeRequest) -> tuple[bytes, bytes]:
@@ -172,15 +176,23 @@ class _Taken(msgspec.Struct, frozen=True):
 
 
 class Transactions:
-    """Executes transactions."""
+    """Executes transactions.
 
-    def __init__(self, keys: Mvcc, records: UndoRecords) -> None:
+    The steps of one transaction may examine `keys_max` keys. Its most expensive step is not
+    counted, so that whatever can be sent alone can also be part of a transaction.
+    """
+
+    def __init__(self, keys: Mvcc, records: UndoRecords, keys_max: int) -> None:
         self._keys = keys
         self._records = records
+        self._keys_max = keys_max
         self._left_bytes = 0
+        self._work_start = self._step_start = self._step_max = 0
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
         """Execute a checked transaction completely, or change nothing."""
+        self._work_start = self._step_start = self._keys.looked_at
+        self._step_max = 0
         taken = self._choose(request)
         operations = list(taken.flat())
         if (failure := self._check(operations)) is not None:
@@ -200,9 +212,20 @@ class Transactions:
             self._records.keep()
         return result
 
+    def _end_step(self) -> Failure | None:
+        """Count a step's work. Returns a failure once the transaction has done too much."""
+        looked_at = self._keys.looked_at
+        self._step_max = max(self._step_max, looked_at - self._step_start)
+        self._step_start = looked_at
+        if looked_at - self._work_start - self._step_max > self._keys_max:
+            return failures.too_expensive(self._keys_max)
+        return None
+
     def _check(
         self, operations: list[PutRequest | RangeRequest | DeleteRangeRequest]
     ) -> Failure | None:
+        if (failure := self._end_step()) is not None:
+            return failure  # the comparisons were cut short
         for put in operations:
             if type(put) is PutRequest and (failure := self._keys.check_put(put)):
                 return failure
@@ -224,10 +247,13 @@ class Transactions:
         return _Taken(succeeded, tuple(steps))
 
     def _holds(self, comparison: Compare) -> bool:
-        found = list(self._keys.newest(comparison.key, comparison.range_end))
+        if self._end_step() is not None:
+            return False
+        versions = self._keys.newest(comparison.key, comparison.range_end)
+        found = [_compare(comparison, version) for version in versions]
         if not found:
             return comparison.target != "VALUE" and _compare(comparison, _ABSENT)
-        return all(_compare(comparison, version) for version in found)
+        return all(found)
 
     def _run(self, taken: _Taken) -> TxnResponse | Failure:
         results: list[TxnResult] = []
@@ -250,7 +276,7 @@ class Transactions:
             case TxnRequest():
                 raise AssertionError("a nested transaction has its branch chosen")
         self._left_bytes -= answer_bytes(result)
-        return result
+        return self._end_step() or result
 
 
 def answer_bytes(result: object) -> int:
