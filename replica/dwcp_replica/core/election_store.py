@@ -30,9 +30,17 @@ def size_bytes(election: AnyElection) -> int:
 
 
 def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
-    """Ask a member for the certificates that its message refers to."""
-    core.elections_wanted[sender] = frozenset(missing.digests) | {s.hash for s in missing.starts}
-    question = FetchElections(missing.digests, missing.starts)
+    """Ask a member for the certificates that its message refers to, and those that they need.
+
+    The message is repeated until it can be checked. Separate questions would compete for the
+    member's allowance, and the first one could win every time.
+    """
+    parts = [FetchElections(missing.digests, missing.starts)]
+    parts += [part for member, part in core.elections_needed.items() if sender in (member, core.me)]
+    digests = dict.fromkeys(digest for part in parts for digest in part.digests)
+    starts = dict.fromkeys(start for part in parts for start in part.starts)
+    core.elections_wanted[sender] = frozenset(digests) | {start.hash for start in starts}
+    question = FetchElections(tuple(digests), tuple(starts))
     if sender == core.me:
         core.broadcast(question)
     else:
@@ -40,12 +48,12 @@ def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
 
 
 def on_fetch_elections(core: Core, sender: int, message: FetchElections) -> None:
-    """Send requested certificates, as many as fit into one message."""
+    """Send requested certificates, as many as fit into one message, the lowest view first."""
     named = set(message.digests[:SHOWN_MAX])
     starts = {(s.term, s.hash) for s in message.starts[:SHOWN_MAX]}
     found: list[AnyElection] = []
     room = SHOWN_BYTES_MAX
-    for digest, (election, start) in core.elections.items():
+    for digest, (election, start) in sorted(core.elections.items(), key=lambda one: one[1][0].view):
         if digest in named or (election.view, start.hash) in starts:
             room -= size_bytes(election)
             if found and room < 0:
@@ -64,6 +72,7 @@ def on_elections(core: Core, sender: int, message: Elections) -> bool:
     if not wanted:
         core.refuse(sender, message, "not-asked")
         return False
+    core.elections_needed.pop(sender, None)
     took = False
     for election in sorted(message.elections, key=lambda e: e.view)[:SHOWN_MAX]:
         if election.digest() in core.elections:
@@ -84,6 +93,7 @@ def verified(core: Core, sender: int, election: AnyElection) -> Point | None:
     try:
         return start_of(core.membership, election, core.elections).tip
     except MissingElectionsError as missing:
+        core.elections_needed.setdefault(sender, FetchElections(missing.digests, missing.starts))
         ask(core, sender, missing)
     except (InvalidError, UnsafeStartError) as invalid:
         core.refuse(sender, election, str(invalid))

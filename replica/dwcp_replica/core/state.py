@@ -12,6 +12,7 @@ from dwcp.wire.peer import (
     Commit,
     Election,
     Entry,
+    FetchElections,
     Header,
     NewView,
     PeerMessage,
@@ -161,6 +162,8 @@ class Core:
         self.changes: dict[int, ViewChange] = {}
         self.elections: dict[bytes, tuple[AnyElection, Point]] = {}
         self.elections_saved: set[bytes] = set()
+        self.elections_needed: dict[int, FetchElections] = {}
+        """What the lowest election certificate in each member's last answer still needs."""
         self.elections_wanted: dict[int, frozenset[bytes]] = {}
         self.leave_view = False
         self.leading: Election | None = None

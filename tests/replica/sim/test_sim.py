@@ -97,6 +97,12 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     assert Simulation(replace(derive(seed), reads_ask_all=False)).run().operations == 20
 
 
+@pytest.mark.slow
+def test_certificates_that_need_each_other_are_fetched_together() -> None:
+    """Asking again and again for the later one used up the allowance, and no view could begin."""
+    assert simulate(4122905678).operations == 20
+
+
 def test_a_watch_waits_for_a_member_that_is_behind() -> None:
     """The member used to send empty pages at once, and the watch pulled without end."""
     assert simulate(3051111824).operations == 20

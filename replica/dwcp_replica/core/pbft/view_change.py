@@ -349,6 +349,7 @@ def enter(core: Core, message: NewView, first: Slot, start: Point) -> None:
     core.leading = None
     core.worthless.clear()
     core.elections_wanted.clear()
+    core.elections_needed.clear()
     core.bodies_wanted.clear()
     core.view_start = first.header.index
     core.prepared = core.final
