@@ -1,14 +1,17 @@
-"""The event loop of replicas and gateways: uvloop, with a workaround for one of its bugs."""
+"""The event loop of replicas and gateways: uvloop, with two workarounds."""
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+from typing import Any, Final
 
 import uvloop
 
+_CANCEL_TIMEOUT_S: Final = 1.0
+
 
 class EventLoop(uvloop.Loop):
-    """A uvloop loop that closes each file descriptor only once."""
+    """A uvloop loop that closes each file descriptor only once, and leaves no task behind."""
 
     async def create_connection(self, *args: Any, **kwargs: Any) -> Any:
         """Open a connection. The loop becomes the only owner of `sock`, if one is given.
@@ -22,3 +25,17 @@ class EventLoop(uvloop.Loop):
         finally:
             if (sock := kwargs.get("sock")) is not None:
                 sock.detach()
+
+    def close(self) -> None:
+        """Cancel the remaining tasks, wait up to a second for them, and close the loop.
+
+        asyncio.Runner cancels all tasks only once. But a server that has stopped listening still
+        completes TLS handshakes, and starts a task for each. Such a task would end in a traceback
+        when the interpreter exits.
+        """
+        due_s = self.time() + _CANCEL_TIMEOUT_S
+        while not self.is_closed() and (tasks := asyncio.all_tasks(self)) and self.time() < due_s:
+            for task in tasks:
+                task.cancel()
+            self.run_until_complete(asyncio.wait(tasks, timeout=due_s - self.time()))
+        super().close()
