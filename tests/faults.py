@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 SAID_MAX = 4000
+TRACEBACK_LINES_MAX = 40
 
 
 class FaultHandler(logging.Handler):
@@ -29,14 +30,16 @@ class FaultHandler(logging.Handler):
 def faults_in(directory: Path) -> Iterator[str]:
     """Unexpected errors in the logs of replica processes below this directory."""
     for log in sorted(directory.rglob("*.log")):
-        for line in log.read_text(errors="replace").splitlines():
-            if said := _fault(line):
+        lines = log.read_text(errors="replace").splitlines()
+        for number, line in enumerate(lines):
+            if line.startswith("Traceback (most recent call last)"):
+                shown = "\n".join(lines[max(0, number - 1) : number + TRACEBACK_LINES_MAX])
+                yield f"{log.name}: {shown[:SAID_MAX]}"
+            elif said := _fault(line):
                 yield f"{log.name}: {said[-SAID_MAX:]}"
 
 
 def _fault(line: str) -> str | None:
-    if line.startswith("Traceback (most recent call last)"):
-        return line
     try:
         event = json.loads(line)
     except ValueError:
