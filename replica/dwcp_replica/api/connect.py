@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final
 
 import msgspec
-from aiohttp import WSCloseCode, WSMsgType, web
+from aiohttp import WSCloseCode, web
 
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
@@ -74,23 +74,20 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
     return answer.client
 
 
-async def greet(service: ClientService, ws: web.WebSocketResponse) -> bytes:
+async def greet(service: ClientService, socket: FrameSocket, *, traces: bool = False) -> bytes:
     """Authenticate the client and return its key. Raises HelloError."""
-    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity)
+    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity, traces)
+    socket.send(msgspec.msgpack.encode(hello))
     try:
-        await ws.send_bytes(msgspec.msgpack.encode(hello))
-        async with asyncio.timeout(HELLO_TIMEOUT_S):
-            message = await ws.receive()
-            if message.type is WSMsgType.PING:  # clients send one as soon as they connect
-                await ws.pong(message.data)
-                message = await ws.receive()
+        frame = await socket.receive(HELLO_TIMEOUT_S)
     except TimeoutError:
         raise HelloError("hello-timeout") from None
     except ConnectionError:
         raise HelloError("hello-missing") from None
-    if message.type is not WSMsgType.BINARY:
-        raise HelloError("hello-missing")
-    return check_hello(service, hello, message.data)
+    except FrameError as error:
+        too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
+        raise HelloError("hello-oversize" if too_large else "hello-missing") from None
+    return check_hello(service, hello, frame)
 
 
 class _Answers:
@@ -169,7 +166,7 @@ class ConnectHandler:
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)
         try:
-            client = await _greet(service, socket, traces=self._on_trace is not None)
+            client = await greet(service, socket, traces=self._on_trace is not None)
             await self._serve(service, client, request, socket)
         except HelloError as refused:
             self._metrics.rejected.labels(refused.reason).inc()
@@ -214,19 +211,3 @@ class ConnectHandler:
                 self._on_trace(client, note)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))
-
-
-async def _greet(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
-    """As `greet`."""
-    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity, traces)
-    socket.send(msgspec.msgpack.encode(hello))
-    try:
-        frame = await socket.receive(HELLO_TIMEOUT_S)
-    except TimeoutError:
-        raise HelloError("hello-timeout") from None
-    except ConnectionError:
-        raise HelloError("hello-missing") from None
-    except FrameError as error:
-        too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
-        raise HelloError("hello-oversize" if too_large else "hello-missing") from None
-    return check_hello(service, hello, frame)

@@ -18,12 +18,11 @@ import asyncio
 import operator
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
-from aiohttp import WSCloseCode, WSMsgType, web
+from aiohttp import WSCloseCode, web
 
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
@@ -46,6 +45,7 @@ from dwcp_replica.api.host import DocumentService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, DismissedError, Outlet
+from dwcp_replica.frames import FrameError, FrameSocket
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 CONNECTIONS_MAX: Final = 1024
@@ -54,7 +54,6 @@ OPERATIONS_MAX: Final = 256
 TOKEN_MS_MAX: Final = 3_600_000
 NAME_MAX: Final = 256
 KEEP_ALIVE_S: Final = 15.0
-_CLOSE_TIMEOUT_S: Final = 0.5
 QUOTA: Final = (
     "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
     "older edits are deleted (keepEditsDays)"
@@ -105,7 +104,7 @@ class DocumentsHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._sockets: set[web.WebSocketResponse] = set()
+        self._sockets: set[FrameSocket] = set()
         self._streams = 0
 
     def routes(self, app: web.Application) -> None:
@@ -120,9 +119,7 @@ class DocumentsHandler:
     async def close(self) -> None:
         """Close every connection."""
         sockets = list(self._sockets)
-        with suppress(TimeoutError):  # aiohttp waits forever for a client that doesn't read
-            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                await asyncio.gather(*(ws.close(code=WSCloseCode.GOING_AWAY) for ws in sockets))
+        await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in sockets))
 
     # --- anti-entropy ----------------------------------------------------------------------------
 
@@ -134,37 +131,46 @@ class DocumentsHandler:
         if len(self._sockets) >= CONNECTIONS_MAX:
             message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
             return self._problems.json(503, "too-many-connections", message)
-        ws = web.WebSocketResponse(
-            heartbeat=HEARTBEAT_S,
-            timeout=_CLOSE_TIMEOUT_S,
-            compress=False,
-            autoping=False,  # a stranger must not get an answer to every ping
-            max_msg_size=FRAME_BYTES_MAX,
-        )
-        await ws.prepare(request)
-        self._sockets.add(ws)
+        response = web.WebSocketResponse(compress=False)
+        await response.prepare(request)
+        if request.transport is None:
+            return response
+        socket = FrameSocket(request.transport, FRAME_BYTES_MAX, HEARTBEAT_S)
+        self._sockets.add(socket)
         try:
-            client = await greet(service, ws)
-            await self._serve(documents, client, request, ws)
+            client = await greet(service, socket)
+            await self._serve(documents, client, request, socket)
         except HelloError as refused:
             self._metrics.rejected.labels(refused.reason).inc()
-            await ws.close(code=WSCloseCode.POLICY_VIOLATION, message=refused.reason.encode())
+            await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
+        except FrameError as error:
+            await socket.close(error.code, error.reason.encode())
         finally:
-            self._sockets.discard(ws)
-        return ws
+            self._sockets.discard(socket)
+            socket.abort()
+        return response
 
     async def _serve(
-        self,
-        documents: DocumentService,
-        client: bytes,
-        request: web.Request,
-        ws: web.WebSocketResponse,
+        self, documents: DocumentService, client: bytes, request: web.Request, socket: FrameSocket
     ) -> None:
         outlet = _Outlet(partial(self._drop, request))
         link = documents.join(outlet)
-        writer = asyncio.create_task(_write(ws, outlet, _Speaker(documents, client, link)))
+        opened: set[str] = set()
+
+        def take(frame: bytes) -> None:
+            try:
+                message = decode_client_gossip(frame)
+            except (msgspec.DecodeError, RecursionError) as error:
+                self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
+                return
+            allowed = self._allowed(documents, client, outlet, opened, message)
+            if allowed is not None:
+                documents.client_says(link, allowed, len(frame))
+
+        speaker = _Speaker(documents, client, link)
+        writer = asyncio.create_task(_write(request, socket, outlet, speaker))
         try:
-            await self._read(documents, client, link, outlet, ws)
+            await socket.serve(take)
         finally:
             documents.leave(link)
             writer.cancel()
@@ -175,33 +181,6 @@ class DocumentsHandler:
         self._metrics.rejected.labels("slow-reader").inc()
         if request.transport is not None:
             request.transport.abort()
-
-    async def _read(
-        self,
-        documents: DocumentService,
-        client: bytes,
-        link: int,
-        outlet: _Outlet,
-        ws: web.WebSocketResponse,
-    ) -> None:
-        opened: set[str] = set()
-        while True:
-            frame = await ws.receive()
-            if frame.type is WSMsgType.PING:
-                await ws.pong(frame.data)
-            if frame.type in (WSMsgType.PING, WSMsgType.PONG):
-                await asyncio.sleep(0)  # a flood must not block the loop
-                continue
-            if frame.type is not WSMsgType.BINARY:
-                return
-            try:
-                message = decode_client_gossip(frame.data)
-            except (msgspec.DecodeError, RecursionError) as error:
-                self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
-                continue
-            allowed = self._allowed(documents, client, outlet, opened, message)
-            if allowed is not None:
-                documents.client_says(link, allowed, len(frame.data))
 
     def _allowed(
         self,
@@ -368,13 +347,14 @@ class DocumentsHandler:
 
 
 async def _write(
-    ws: web.WebSocketResponse, outlet: _Outlet, otherwise: Callable[[], bytes | None]
+    request: web.Request, socket: FrameSocket, outlet: _Outlet, speaker: _Speaker
 ) -> None:
     try:
-        while True:
-            await ws.send_bytes(await outlet.queue.get(otherwise))
+        while request.transport is not None and not request.transport.is_closing():
+            socket.send(await outlet.queue.get(speaker))
+            await request.writer.drain()
     except DismissedError:
-        await ws.close(code=WSCloseCode.POLICY_VIOLATION, message=REVOKED.encode())
+        await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED.encode())
     except ConnectionError:
         return  # the reader notices too, and ends the connection
 

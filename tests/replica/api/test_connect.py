@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -251,3 +252,16 @@ async def test_a_stranger_who_floods_with_pings_is_disconnected(tmp_path: Path) 
                 while (await ws.receive(timeout=20)).type is aiohttp.WSMsgType.PONG:
                     pongs += 1
             assert pongs < 3000, path
+
+
+@in_loop
+async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(tmp_path: Path) -> None:
+    header = bytes((0x82, 0xFF)) + (1024 * 1024).to_bytes(8, "big")
+    async with Tasks(tmp_path) as cluster:
+        await cluster.bootstrap()
+        for path in ("connect", "docs/connect"):
+            url = f"{cluster.places[0].url}/dwcp/v1/{path}"
+            async with cluster.http.session.ws_connect(url) as ws:
+                await ws.receive_bytes(timeout=5)
+                os.write(ws.get_extra_info("socket").fileno(), header)
+                assert (await ws.receive(timeout=20)).extra == "hello-oversize", path
