@@ -579,7 +579,10 @@ class Tasks:
         for name, task in self._tasks.items():
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 _log.error("%s ended", name, exc_info=error)  # fails the test: tests/conftest.py
-            task.cancel()
+            if self.running[name].running is None:
+                self.running[name].stop()  # cancelled as it opens or closes, it would leak a port
+            else:
+                task.cancel()  # faster than a hand-over
         await self.http.session.close()
         await asyncio.wait(self._tasks.values())
 
