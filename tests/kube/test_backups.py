@@ -64,7 +64,8 @@ def test_a_backup_under_load_begins_another_cluster(
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note("backup taken under load", load.result, f"{last['seconds']} s for the backup")
-    assert not sandbox.get("pods", "--selector=dwcp.dev/backup=now", source.where)["items"]
+    pods = ("pods", "--selector=dwcp.dev/backup=now", source.where)
+    sandbox.wait_until(lambda: "the end of its pod" if sandbox.get(*pods)["items"] else "", 30)
     sandbox.kubectl("delete", "dwcpcluster", "source", source.where)
 
     began = time.monotonic()

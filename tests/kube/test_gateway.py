@@ -131,8 +131,15 @@ def test_people_with_passwords_may_what_their_own_clients_may(cluster: Cluster) 
         found = user(cluster, "colour", kind="ann:guess")
         return "" if found == "INVALID_ARGUMENT" else f"a wrong password to be refused: {found}"
 
+    def old() -> str:
+        selector = f"--selector=dwcp.dev/gateway={cluster.name}"
+        pods = cluster.sandbox.get("pods", cluster.where, selector)["items"]
+        versions = {pod["metadata"]["labels"]["pod-template-hash"] for pod in pods}
+        return "" if len(versions) == 1 else "the end of the old gateways"
+
     cluster.sandbox.wait_until(missing, 60)
-    cluster.sandbox.wait_until(wrong, 60)  # the other gateway may still be the old one
+    cluster.sandbox.wait_until(old, 90)
+    cluster.sandbox.wait_until(wrong, 60)
     assert user(cluster, "colour") == "PERMISSION_DENIED", "nobody else may"
 
 

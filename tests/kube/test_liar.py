@@ -39,7 +39,7 @@ def test_a_primary_that_lies_is_replaced_by_another_member(
     faults = [e["note"] for e in told if e["reason"] == "ByzantineFault"]
     assert any(note.startswith("EvidenceAgreed: ") for note in faults)
     assert all(f" {liar}: " in note for note in faults), "nobody else is accused"
-    (order,) = (e["note"] for e in told if e["reason"] == "MembersOrdered")
+    (order,) = {e["note"] for e in told if e["reason"] == "MembersOrdered"}  # it may be repeated
     assert f"{liar} leaves: it is proven to lie" in order
     reliability.note(
         "the primary lies, and is replaced, under load", load.result, f"{seconds:.0f} s"

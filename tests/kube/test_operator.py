@@ -40,7 +40,7 @@ def holder(sandbox: Sandbox) -> str:
     return str(found["spec"].get("holderIdentity") or "")
 
 
-def delete_and_wait(cluster: Cluster, member: str) -> None:
+def recreate(cluster: Cluster, member: str) -> None:
     """Check that the operator works: it must recreate a deleted pod."""
     uid = cluster.pods()[member]["metadata"]["uid"]
     cluster.sandbox.kubectl("delete", "pod", member, cluster.where, timeout_s=60)
@@ -50,6 +50,10 @@ def delete_and_wait(cluster: Cluster, member: str) -> None:
         return "" if pod and pod["metadata"]["uid"] != uid else f"a new pod {member}"
 
     cluster.sandbox.wait_until(missing, 120)
+
+
+def delete_and_wait(cluster: Cluster, member: str) -> None:
+    recreate(cluster, member)
     cluster.wait_all_ready(120)
 
 
@@ -133,11 +137,13 @@ def test_a_leader_that_was_frozen_ends_without_acting(
     frozen.suspend()
     try:
         sandbox.wait_until(lambda: "" if holder(sandbox) != first else "another leader", 40)
-        delete_and_wait(cluster, "steady-0")
+        recreate(cluster, "steady-0")
+        sandbox.wait("pod/steady-0", "--for=condition=Ready", cluster.where)
         before = runs(cluster)
     finally:
-        frozen.resume()
+        frozen.resume()  # soon: after 35 s, the kubelet kills it for its failed probes
     sandbox.wait_until(lambda: "its end" if frozen.is_running() else "", 30)
+    cluster.wait_all_ready(120)
     assert holder(sandbox) != first
     assert runs(cluster) == before
 

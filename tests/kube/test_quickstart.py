@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Callable, Iterator
 
@@ -19,10 +20,12 @@ from sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
-AVAILABLE_S_MAX = 20.0
-CHOSEN_S_MAX = 30.0
-CHANGED_S_MAX = 5.0
-VIEW_S_MAX = 5.0
+SLOWER = 1 if os.environ.get("DWCP_RELIABILITY") == "write" else 2
+"""`make e2e-all` checks the promised times. Other runs may share their machine."""
+AVAILABLE_S_MAX = SLOWER * 20.0
+CHOSEN_S_MAX = SLOWER * 30.0
+CHANGED_S_MAX = SLOWER * 5.0
+VIEW_S_MAX = SLOWER * 5.0
 
 browser, context, page = browsing.browser, browsing.context, browsing.page
 packages, axe, picture = browsing.packages, browsing.axe, browsing.picture
