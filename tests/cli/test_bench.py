@@ -55,9 +55,9 @@ def test_a_load_counts_every_answer_in_its_time(kind: str) -> None:
 
 def test_what_fails_late_is_an_error_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is answered after the start: no operation, and an error for each client."""
-    monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)
 
     def last_reply(node: LoopbackMember, reply: Reply) -> Reply:
+        monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)  # only now: the first put must succeed
         node.deaf = True
         return reply
 

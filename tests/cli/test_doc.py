@@ -131,6 +131,7 @@ def test_offline_edits_conflicts_and_mistakes(
     said = sessions.doc("ann", "edit", "--set", 'title="two"', "--offline")
     assert said.strip() == "local"
     sessions.doc("bob", "edit", "--set", 'title="three"')
+    sessions.eventually("the strategy", lambda: '"Manual"' in sessions.doc("ann", "conflicts"))
     found = json.loads(sessions.doc("ann", "conflicts"))
     assert found["path"] == "title"
     assert {one["value"] for one in found["values"]} == {"two", "three"}

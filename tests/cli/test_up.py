@@ -180,7 +180,8 @@ def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_pa
     out = subprocess.check_output(up, cwd=tmp_path, text=True, timeout=90)
     assert sorted(cluster.pids()) == [f"quickstart-{i}" for i in range(4)]
     assert f"http://127.0.0.1:{port}" in out
-    assert answers()
+    assert not is_free(port)
+    cluster.wait("the gateway answers", answers)
     gateway = json.loads((cluster.root / "gateway.json").read_text())
     os.kill(gateway["pid"], signal.SIGKILL)
     cluster.wait("the gateway is started again", answers)

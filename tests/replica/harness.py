@@ -472,13 +472,15 @@ class RawClient:
 
     def agreed(self, replies: Sequence[Reply]) -> tuple[Result, ...]:
         """The results, when all replies are signed by distinct members and match."""
-        assert len({reply.member for reply in replies}) == len(replies)
+        keys = set()  # not numbers: they differ between epochs
         for reply in replies:
             record = self.records.record(reply.epoch)
             assert record is not None, f"epoch {reply.epoch} is not known: follow first"
             scope = scope_of(self._genesis, record)
             key = record.members[reply.member].identity
             assert self._verifier.verify(key, reply_signing_bytes(scope, reply), reply.sig)
+            keys.add(key)
+        assert len(keys) == len(replies)
         assert len({(r.request, r.index, r.revision, r.results) for r in replies}) == 1, replies
         return decode_results(replies[0].results)
 
@@ -596,6 +598,9 @@ class Tasks:
         if not token:
             config = replace(config, token=None)
         replica = ReplicaProcess(config, make_hooks)
+        if place.name in self._tasks:  # a namesake; the first one must be stopped too
+            self._tasks[f"first {place.name}"] = self._tasks[place.name]
+            self.running[f"first {place.name}"] = self.running[place.name]
         self.running[place.name] = replica
         self._tasks[place.name] = asyncio.create_task(replica.run())
         return replica

@@ -36,5 +36,9 @@ async def test_unfinished_uploads_are_bounded(
             task.cancel()
         for _, writer in streams:
             writer.close()
-        code, _, _ = await cluster.http.call("PUT", f"{place.url}/dwcp/v1/join", PIECE)
-        assert code == 403, "there is room again: only its token is missing"
+
+        async def has_room() -> bool:
+            code, _, _ = await cluster.http.call("PUT", f"{place.url}/dwcp/v1/join", PIECE)
+            return code == 403  # only its token is missing
+
+        await cluster.http.eventually(has_room, what="there is room again")

@@ -115,7 +115,9 @@ def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
     began_s = time.process_time()
     failures: list[Failed] = []
     summary = campaign(
-        secrets.randbits(32), lambda _: time.process_time() - began_s > seconds, failures.append
+        secrets.randbits(32),
+        lambda runs: runs >= 8 and time.process_time() - began_s > seconds,
+        failures.append,
     )
     print(f"{summary.runs} runs, {summary.recovered_ms_max} virtual ms at most to recover")
     assert not failures, [f"{failed.what}\nreplay: {failed.replay}" for failed in failures]
