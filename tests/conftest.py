@@ -19,9 +19,9 @@ from sandbox.shell import SandboxError
 SLOW = Path(__file__).parent / "slow.txt"
 SHARED = Path(__file__).resolve().parent.parent.parent / "shared"
 
-os.environ.setdefault("DWCP_GATEWAY", "off")  # clusters of tests would share one port
+os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
 
-# How long an example takes says nothing here.
+# The run time of an example doesn't matter here.
 settings.register_profile("dwcp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("dwcp")
 
@@ -42,7 +42,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what slow.txt names."""
+    """Mark the tests that are listed in slow.txt."""
     slow = set(SLOW.read_text().splitlines())
     for item in items:
         if item.nodeid in slow or item.nodeid.partition("[")[0] in slow:
@@ -53,7 +53,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def no_hidden_faults(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test in which a replica failed, unless it is marked with `faults`.
 
-    Clusters survive the fault of one member, so that a test may pass although members crash.
+    A cluster tolerates one faulty member, so a test could otherwise pass despite crashes.
     """
     directory = request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
     handler = FaultHandler()
@@ -105,7 +105,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 @pytest.fixture(scope="session")
 def conformance() -> Path:
-    """The independent cases; the tests that need them say so where the folder is absent."""
+    """The independent conformance cases. If they are missing, tests skip (or fail, in CI)."""
     folder = SHARED / "conformance"
     if not folder.is_dir():
         if os.environ.get("CI") == "true":

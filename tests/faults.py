@@ -12,9 +12,9 @@ TRACEBACK_LINES_MAX = 40
 
 
 class FaultHandler(logging.Handler):
-    """Keeps what replicas in this process logged with a traceback.
+    """Collects the records with a traceback that replicas in this process logged.
 
-    A connection that the other side closed is no fault of theirs.
+    A connection closed by the peer does not count as a fault.
     """
 
     def __init__(self) -> None:

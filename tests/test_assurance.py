@@ -1,4 +1,4 @@
-"""docs/design/assurance.md names a test for each promise and flaw: they exist, and can fail."""
+"""The tests that docs/design/assurance.md names for each promise and flaw exist and can fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def rows(name: str) -> list[list[str]]:
-    """The cells of a table, without its head."""
+    """The cells of a table, without its header."""
     lines = [line for line in between(PAGE, name).splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
@@ -70,21 +70,21 @@ def functions() -> dict[str, list[Function]]:
 
 
 def checks_itself(function: Function) -> bool:
-    """It asserts something that is not always so, or expects an error."""
+    """Whether the function has a non-trivial assertion or expects an error."""
     for node in ast.walk(function):
         if isinstance(node, ast.Raise) or (isinstance(node, ast.Assert) and not hollow(node)):
             return True
         if isinstance(node, ast.Attribute) and node.attr in ("raises", "fail"):
             return True
         if isinstance(node, ast.Name) and node.id == "run_state_machine_as_test":
-            return True  # the machine's rules and invariants assert
+            return True  # the state machine's rules and invariants assert
         if isinstance(node, ast.Name) and node.id == "run_state_machine_as_test":
             return True  # hypothesis: its rules and invariants assert
     return False
 
 
 def hollow(node: ast.Assert) -> bool:
-    """As the predecessor's were: assert True, and counts that are at least 0."""
+    """Whether an assertion is trivial, like the predecessor's `assert True` and `count >= 0`."""
     match node.test:
         case ast.Constant():
             return True
@@ -94,13 +94,13 @@ def hollow(node: ast.Assert) -> bool:
 
 
 def called(function: Function) -> set[str]:
-    """The names of what a function calls or refers to."""
+    """The names that a function calls or refers to."""
     names = {node.id for node in ast.walk(function) if isinstance(node, ast.Name)}
     return names | {node.attr for node in ast.walk(function) if isinstance(node, ast.Attribute)}
 
 
 def test_every_test_can_fail() -> None:
-    """It checks something itself, or by a helper that does."""
+    """Each test checks something, either directly or through a function that it calls."""
     known = functions()
     checking = {name for name, bodies in known.items() if any(map(checks_itself, bodies))}
     calls = {name: set().union(*map(called, bodies)) for name, bodies in known.items()}

@@ -1,4 +1,4 @@
-"""Every document, section and file that code or documentation names exists."""
+"""Every page, section and file that the code or the documentation refers to exists."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_every_page_can_be_reached_from_the_index() -> None:
 
 
 def test_modules_name_pages_that_exist() -> None:
-    """A bare name is enough, a path must be right."""
+    """A bare file name is accepted, but a path must be exact."""
     names = {path.name for path in PAGES}
     paths = {str(path.relative_to(ROOT)) for path in PAGES}
     missing = [
@@ -129,7 +129,7 @@ def test_modules_name_pages_that_exist() -> None:
 
 
 def test_modules_cite_sections_that_exist() -> None:
-    """The code explains its rules by sections of the switching protocol."""
+    """The code cites sections of the switching protocol to explain its rules."""
     page = without_code((ROOT / "docs/design/epochs.md").read_text())
     headings = re.findall(r"^#+ +(.+?) *$", page, re.MULTILINE)
     missing = [

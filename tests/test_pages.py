@@ -74,7 +74,7 @@ def test_a_new_command_is_noticed(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_and_options_exist(name: str) -> None:
-    """Also those in sentences. Most pages run only in `make e2e-all`."""
+    """Includes inline commands. Most pages run only in `make e2e-all`."""
     page = pages.DOCS / name
     lines = [step.command for step in pages.steps(page) if step.command.startswith("dwcp ")]
     for line in lines + re.findall(r"`(dwcp [^`]+)`", page.read_text()):

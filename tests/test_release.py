@@ -1,4 +1,4 @@
-"""The files of a release, and a cluster from nothing but the wheel."""
+"""The release files, and a cluster that runs from the wheel alone."""
 
 from __future__ import annotations
 

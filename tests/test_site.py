@@ -1,4 +1,4 @@
-"""The documentation site builds without a warning: no dead link, no page that the menu lacks."""
+"""The documentation site builds without warnings: no dead links, no pages missing from the menu."""
 
 from __future__ import annotations
 

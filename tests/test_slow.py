@@ -1,4 +1,4 @@
-"""The list of slow tests names tests that are there: one that was renamed would be quick again."""
+"""Every test in the slow list exists. A renamed test would otherwise lose its slow marker."""
 
 from __future__ import annotations
 

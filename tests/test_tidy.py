@@ -82,7 +82,7 @@ def test_the_folders_are_no_packages() -> None:
 
 
 def test_operations_have_no_seconds_without_a_unit() -> None:
-    """`timeout=5` of what? Parameters that are times end in their unit."""
+    """`timeout=5` is ambiguous. Names of time parameters must end in their unit."""
     bad = []
     for path in MODULES:
         for function in functions(path):
@@ -96,7 +96,7 @@ def test_operations_have_no_seconds_without_a_unit() -> None:
 
 
 def test_nothing_private_or_foreign_is_committed() -> None:
-    """No machine path, no registry address, no left-over note."""
+    """No machine paths, registry addresses or leftover notes."""
     forbidden = re.compile(
         r"/(?:work|root|home/\w+)/(?:main|shared|\.library|\.pyenv)|index-url|extra-index|find-links"
     )
@@ -138,7 +138,7 @@ def test_child_processes_do_not_import_from_the_current_directory() -> None:
 
 
 def test_optimised_python_is_refused() -> None:
-    """Asserts are invariants that stay on: `python -O` would drop them."""
+    """Asserts check invariants in production, and `python -O` would remove them."""
     found = subprocess.run(
         [sys.executable, "-O", "-m", "dwcp_replica", "--help"],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""Traces lead from a call through consensus to the reply, and never hold up the cluster."""
+"""Traces follow a call through consensus to the reply, and never block the cluster."""
 
 from __future__ import annotations
 

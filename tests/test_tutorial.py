@@ -1,4 +1,4 @@
-"""The tutorial's commands do what it says."""
+"""The tutorial's commands work as described."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Explains pauses of a client by what the members' logs say about the same moments."""
+"""Explains a client's pauses with the events that the members logged at the same time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EVENTS: Final = frozenset(
 )
 """Log events of members that can stop or delay writes."""
 BEFORE_S: Final = 2.0
-"""How long before a pause an event is still shown beside it."""
+"""Events up to this long before a pause are shown with it."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -40,7 +40,7 @@ class Moment:
 
 
 def moments(logs: Iterable[Path]) -> Iterator[Moment]:
-    """What members have logged of EVENTS."""
+    """The EVENTS that the members have logged."""
     for log in logs:
         for line in log.read_text(errors="replace").splitlines():
             found = _event(line)
@@ -53,7 +53,7 @@ def moments(logs: Iterable[Path]) -> Iterator[Moment]:
 
 
 def _event(line: str) -> dict[str, str] | None:
-    """The JSON object in a log line, which a container runtime may have put a prefix before."""
+    """The JSON object in a log line. The container runtime may have added a prefix."""
     try:
         found = json.loads(line[line.find("{") :])
     except json.JSONDecodeError:
@@ -62,7 +62,7 @@ def _event(line: str) -> dict[str, str] | None:
 
 
 def explain(took_ms: int, ended_s: float, happened: Iterable[Moment]) -> str:
-    """A pause with everything that happened shortly before it and during it."""
+    """Describe a pause, with the events shortly before and during it."""
     began_s = ended_s - took_ms / 1000
     near = sorted(m for m in happened if began_s - BEFORE_S <= m.at_s <= ended_s)
     lines = [f"  {1000 * (m.at_s - began_s):+6.0f} ms  {m.member} {m.what}" for m in near]

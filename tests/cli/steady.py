@@ -1,8 +1,8 @@
 """Clients that write sequentially, and then check for lost or repeated writes.
 
-Each client puts to a key of its own and waits for the answer, so that the key's version at the end
-is the number of puts that were executed: fewer than were answered is a loss, more than were sent a
-repetition. The moments of the answers show for how long there were none.
+Each client writes to its own key and waits for the answer, so the key's final version is the number
+of executed puts. Fewer than were acknowledged means a lost write. More than were sent means a
+repeated write. The times of the answers show how long writes were paused.
 """
 
 from __future__ import annotations
@@ -18,14 +18,13 @@ from dwcp.errors import DWCPError
 
 PUT_MS_MAX = 20_000
 REST_S = 0.05
-"""A rest that leaves most of the processor to the change under test, and to other tests."""
+"""A delay between puts, to leave CPU time for the change under test and for other tests."""
 
 
 class Steady:
-    """`clients` tasks over one `Client`; `answers` are moments of `time.monotonic`.
+    """`clients` tasks that share one `Client`. `answers` holds `time.monotonic` timestamps.
 
-    `name` is part of the keys: nobody else may have written them. Each task rests for `rest_s`
-    between two puts.
+    `name` is part of the keys, which must be unused. Each task sleeps for `rest_s` between puts.
     """
 
     def __init__(self, client: Client, clients: int, name: str, rest_s: float = 0.0) -> None:
@@ -40,11 +39,11 @@ class Steady:
         self.errors: Counter[str] = Counter()
 
     def begin(self) -> None:
-        """Begin to write."""
+        """Start writing."""
         self._tasks = [asyncio.create_task(self._write(n)) for n in range(len(self._answered))]
 
     async def end(self) -> None:
-        """Let every client have its last answer."""
+        """Stop writing, and wait for each client's last answer."""
         self._ended = True
         await asyncio.gather(*self._tasks)
 
@@ -71,7 +70,7 @@ class Steady:
         return sum(self._answered)
 
     async def amiss(self) -> tuple[int, int]:
-        """How many puts were lost, and how many executed twice; to be asked after the end."""
+        """The number of lost puts and of repeated puts. Call this after `end`."""
         lost = repeated = 0
         for number, answered in enumerate(self._answered):
             found = await self._client.get(self._key(number))
@@ -81,7 +80,7 @@ class Steady:
         return lost, repeated
 
     def pause_s(self, since_s: float, until_s: float) -> float:
-        """The longest time without any answer between two moments."""
+        """The longest gap between answers in the given time range."""
         first = bisect_left(self.answers, since_s)
         moments = [since_s]
         moments += [at for at in self.answers[first:] if at < until_s]

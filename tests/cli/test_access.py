@@ -1,4 +1,4 @@
-"""What clients may do, from the manifest through the log to the members' answers."""
+"""Client permissions, from the manifest through the log to the members' answers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ READS = [{"client": "web", "read": ["web/"]}]
 
 
 def manifest(path: Path, access: list[dict[str, Any]]) -> str:
-    """YAML, of which JSON is a part."""
+    """Write the manifest as JSON, which is valid YAML."""
     tree = {
         "apiVersion": "dwcp.dev/v1alpha1",
         "kind": "DWCPCluster",
@@ -51,7 +51,7 @@ def client_of(local: Local, name: str) -> Client:
 
 
 async def attempt(local: Local, key: str) -> str:
-    """Write as the client web; how it ended."""
+    """Write as the client `web`, and return the outcome."""
     async with client_of(local, "web") as client:
         try:
             await client.put(key, "v")
@@ -61,7 +61,7 @@ async def attempt(local: Local, key: str) -> str:
 
 
 async def give_everything(local: Local) -> None:
-    """An authorized user makes the change without the manifest."""
+    """Give `web` full access through the API, bypassing the manifest."""
     async with client_of(local, "default") as client:
         web = Ed25519Signer.load(local.root / "clients/web.key").public_key
         assert isinstance(await client.access(web), Access)

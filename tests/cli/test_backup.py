@@ -79,7 +79,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
 
 
 def _lose_two(data: Path) -> None:
-    """Two members are gone for good, and nobody starts them again."""
+    """Lose two members permanently: nothing restarts them."""
     running = pids(data)
     supervisor = json.loads((data / "supervisor.json").read_text())["pid"]
     os.kill(supervisor, signal.SIGKILL)

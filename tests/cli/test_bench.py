@@ -1,4 +1,4 @@
-"""The bench counts what was answered, within one hundredth, and says what failed."""
+"""The benchmark measures answered requests to within 1%, and reports failures."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_load_counts_every_answer_in_its_time(kind: str) -> None:
 
 
 def test_what_fails_late_is_an_error_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is answered after the start: no operation, and an error for each client."""
+    """Nothing is answered after the start: expect no operations, and one error per client."""
 
     def last_reply(node: LoopbackMember, reply: Reply) -> Reply:
         monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)  # only now: the first put must succeed

@@ -1,4 +1,4 @@
-"""`dwcp admin client`: identities come, change their keys, and go, on a cluster that serves."""
+"""`dwcp admin client`: adding, rekeying and removing clients on a running cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["cluster"]  # the fixture
 
 
 def command(cluster: Local, *arguments: str) -> Result:
-    """`dwcp admin client ...` in this process: a new one for each takes longer than the change."""
+    """Run `dwcp admin client ...` in this process. A new process takes longer than the change."""
     return CliRunner().invoke(client, [*arguments, "--data", str(cluster.root)])
 
 
@@ -30,7 +30,7 @@ def ok(cluster: Local, *arguments: str) -> str:
 
 
 def put(files: Path, key: str) -> str:
-    """Write with the files in a directory, as a program elsewhere does; how it ended."""
+    """Write with the client files in a directory, like a remote program. Returns the outcome."""
 
     async def write() -> str:
         try:

@@ -107,14 +107,14 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
 
 
 def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> None:
-    supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has its number now
+    supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has reused the PID
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
     (tmp_path / "status.json").write_text(json.dumps(RESOURCE["status"]))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
     assert (result.exit_code, "is not a data directory of dwcp" in result.stderr) == (3, True)
 
 
-# A process that was started in the background inherits that SIGINT is ignored.
+# A process started in the background inherits an ignored SIGINT.
 INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + LOADED
 
 
@@ -179,7 +179,7 @@ RESOURCE = {
 
 
 class _Api(BaseHTTPRequestHandler):
-    """Answers as an API server does for one resource."""
+    """A fake API server for one resource."""
 
     def do_GET(self) -> None:
         known = self.path == "/apis/dwcp.dev/v1alpha1/namespaces/prod/dwcpclusters/demo"

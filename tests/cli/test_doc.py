@@ -23,7 +23,7 @@ CUT_S = 3.0
 
 
 class Sessions:
-    """A local cluster, and two directories from which people work."""
+    """A local cluster, and a working directory for each of two users."""
 
     name = "notes"
     via: tuple[str, ...] = ()

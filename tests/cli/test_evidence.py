@@ -1,4 +1,4 @@
-"""A proof is checked from its own bytes and the genesis record; no replica's word counts."""
+"""Evidence is verified from its own bytes and the genesis record, without trusting a replica."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def successor(previous: EpochRecord, leader: int) -> CertifiedRecord:
 
 
 def later_lie(record: EpochRecord, by: int) -> Equivocation:
-    """Two entries for one place, signed under a later record."""
+    """Two entries for the same log position, signed in a later epoch."""
     unsigned = [
         Header(record.epoch, 1, 1, digest(batch), record.start_hash, bytes(64)) for batch in "ab"
     ]
@@ -119,7 +119,7 @@ def later_lie(record: EpochRecord, by: int) -> Equivocation:
 def later(
     folder: Path, certified: CertifiedRecord, *arguments: str, stored: bool = False
 ) -> Result:
-    """Verify a lie of court-2 in that record's epoch; the record stands in one of two files."""
+    """Verify a lie by court-2 in the record's epoch. `stored` selects which file has the record."""
     told: dict[str, object] = {"proofs": [shown(later_lie(certified.record, 2), "court-2")]}
     encoded = records_file([certified])
     if stored:
@@ -149,7 +149,7 @@ def test_a_proof_of_a_later_epoch_holds_under_that_epochs_record(
 
 
 def test_a_proof_that_rests_on_false_records_is_refused(tmp_path: Path) -> None:
-    """Nobody is convicted by records that a quorum did not decide, or the admin did not see."""
+    """Records that lack a quorum or contradict the admin's anchor cannot convict a member."""
     certified = successor(GENESIS, 2)
     forged = msgspec.structs.replace(certified, votes=certified.votes[:2])
     result = later(tmp_path, forged)

@@ -1,4 +1,4 @@
-"""The command line: quick to list, lazy to load, clear when there is no cluster."""
+"""The CLI lists commands quickly, loads them lazily, and says clearly if there is no cluster."""
 
 from __future__ import annotations
 

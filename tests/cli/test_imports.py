@@ -42,7 +42,7 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "links": {"aiohttp"},
     "demo": SLOW,
 }
-"""What a command's module may load; nothing, if it isn't listed."""
+"""The packages that each command's module may load. Unlisted modules may load none."""
 
 LOAD: Final = f"""
 import json, os, sys

@@ -20,7 +20,7 @@ from dwcp_cli.interrupt import uninterrupted
 
 __all__ = ["cluster"]  # the fixture
 
-# A process that was started in the background inherits that SIGINT is ignored.
+# A process started in the background inherits an ignored SIGINT.
 MAIN = (
     "import signal, dwcp_cli; signal.signal(signal.SIGINT, signal.default_int_handler);"
     "dwcp_cli.main()"

@@ -1,4 +1,4 @@
-"""`dwcp links`: the matrix, and predictions with what was measured beside them."""
+"""`dwcp links`: the matrix, and predictions next to the measured values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from replica.store.driver import GENESIS
 
 
 def said(record: EpochRecord, rtt_us: int | None, *, silent: int | None = None) -> Any:
-    """Every member but the silent one, all links alike; the first leads, with 9 ms a commit."""
+    """Reports of all members except `silent`. Links are equal; the first leads, at 9 ms/commit."""
     names = [member.name for member in record.members]
     found = {}
     for number, name in enumerate(names):

@@ -35,7 +35,7 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
 
 
 class Load:
-    """Writers that each count up under their own key. Acknowledged writes must survive."""
+    """Writers that each increment their own key. Acknowledged writes must survive."""
 
     def __init__(self, root: Path, prefix: str) -> None:
         self.prefix = prefix
@@ -64,7 +64,7 @@ class Load:
 
 @contextmanager
 def loaded(cluster: Local, prefix: str = "k") -> Iterator[Load]:
-    """Load while the block runs; then everything is checked."""
+    """Generate load while the block runs, then check all writes."""
     load = Load(cluster.root, prefix)
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(asyncio.run, load.run())
@@ -136,7 +136,7 @@ def test_four_become_seven_and_four_again_under_load(cluster: Local, tmp_path: P
         (members.remove, first[0], "spec.replicas=3 is not 3f+1"),
         (members.replace, "quickstart-6", "is not a member of epoch 2"),
     ):
-        # in this process: to start another one takes longer than the command
+        # run in this process: starting a new one takes longer than the command
         done = CliRunner().invoke(command, [argument, "--data", str(cluster.root)])
         assert done.exit_code == 1
         assert sentence in done.output
@@ -156,6 +156,7 @@ def test_a_change_is_refused_where_it_could_not_be_agreed_on(cluster: Local) -> 
                 assert pid is not None
                 psutil.Process(pid).resume()
     assert done.returncode == 1
-    # two are awake; once they miss the others, they say themselves that they cannot vote
+    # two members are running; once they notice the others are gone, they report that they cannot
+    # vote
     assert re.search("[012] of 4 members vote, 3 are needed", done.stderr)
     assert cluster.status()["learners"] == []

@@ -1,4 +1,4 @@
-"""The mode as users meet it: chosen by itself, and changed in the manifest of a running cluster."""
+"""Modes as users see them: selected automatically, or changed in a running cluster's manifest."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 CHOSEN_S_MAX = 30.0
 CHANGED_S_MAX = 5.0
 SLOWER = 3.0
-"""How much longer things may take on a busy machine than they should on an idle one."""
+"""Extra time allowed on a busy machine, compared with an idle one."""
 
 
 def manifest(directory: Path, mode: str) -> str:

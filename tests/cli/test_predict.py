@@ -1,4 +1,4 @@
-"""`dwcp predict`: a table from a file of sites, or a sentence that says what to write."""
+"""`dwcp predict` prints a table for a file of sites, or an error that explains the fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long work shows the time left on a terminal."""
+"""Long-running commands show the remaining time on a terminal."""
 
 from __future__ import annotations
 

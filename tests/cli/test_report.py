@@ -1,4 +1,4 @@
-"""`dwcp report`: what is in the archive, and what must never be."""
+"""`dwcp report`: what the archive contains, and what it must never contain."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Protocols forced under load: real members, and no operation lost or repeated."""
+"""Forced protocol switches on real members under load: no operation is lost or repeated."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from replica.wait import until
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 PAUSE_S_MAX = 5.0
-"""Far above what is measured (docs/reference/switching.md): a machine that tests may be busy."""
+"""Far above the measured values (docs/reference/switching.md), because the machine may be busy."""
 HUNG_PAUSE_S_MAX = 4.5
 """Up to a second is usual. A client that waits for the hung member pauses for at least 5 s."""
 

@@ -1,4 +1,4 @@
-"""`dwcp top`: what it shows of a cluster, and that actions ask before they run."""
+"""`dwcp top`: what it shows, and that actions ask for confirmation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dwcp torture` for half a minute, and what it leaves when it is interrupted."""
+"""A 30-second run of `dwcp torture`, and what it leaves behind when interrupted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members that trust each other, as processes: a kill, another protocol, and two members more."""
+"""Member processes under Crash trust: kill one, switch the protocol, and add two members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dwcp up`, `status` and `down` with real members on the loopback."""
+"""`dwcp up`, `status` and `down` with real members on localhost."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MEMBER_KEYS = {"name", "id", "role", "mode", "endpoint", "pid", "appliedIndex", 
 
 
 class Local:
-    """One cluster, through the command line."""
+    """One cluster, controlled through the CLI."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -59,7 +59,7 @@ class Local:
         return done.stdout
 
     def here(self, command: str, *arguments: str) -> str:
-        """Like `ok`, in this process: starting another one takes longer than most commands."""
+        """Like `ok`, but in this process: starting a new one takes longer than most commands."""
         words = [*command.split(), "--data", str(self.root), *arguments]
         done = CliRunner().invoke(dwcp, words, catch_exceptions=False)
         assert done.exit_code == 0, done.output
@@ -70,7 +70,7 @@ class Local:
         return tree
 
     def seen(self) -> dict[str, Any]:
-        """The status without a new process, for tests that ask again and again."""
+        """Get the status without starting a process, for tests that poll."""
         tree: dict[str, Any] = json.loads(self.here("status", "-o", "json"))
         return tree
 
@@ -267,7 +267,7 @@ def test_a_lost_genesis_is_taken_over_from_the_members(cluster: Local) -> None:
 
 
 def test_a_genesis_that_lacks_signatures_is_never_made_twice(cluster: Local) -> None:
-    """One member has signed; the operator has lost its record: the member's copy counts."""
+    """One member has signed and the operator has lost its record, so the member's copy is used."""
     cluster.start()
     cluster.here("down")
     complete = (cluster.root / "genesis.msgpack").read_bytes()

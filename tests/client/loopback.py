@@ -1,7 +1,7 @@
-"""Four members that a Client reaches over real WebSockets, without agreement between them.
+"""Four members that a Client reaches over real WebSockets, without a consensus protocol.
 
-The client port (ConnectHandler, ReplyRoutes) and the stores are the replicas' own; the log is one
-shared list. What agreement does is tested with whole replicas.
+The client port (ConnectHandler, ReplyRoutes) and the stores are the real ones. The log is one
+shared list. Consensus is tested separately, with complete replicas.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LoopbackMember:
         self._task: asyncio.Task[None] | None = None
 
     def be(self, store: Store) -> None:
-        """Have this store, and watch what happens in it."""
+        """Use this store, and serve watches from it."""
         self.genesis, self.store = self.cluster.members.genesis, store
         self.pulls = PendingPulls(store, self.page, self.denied)
 
@@ -194,12 +194,12 @@ class Loopback:
             await node.stop()
 
     def lose_next_answer(self) -> None:
-        """The next result reaches no client."""
+        """Drop the next result before it reaches a client."""
         for node in self.nodes:
             node.loses = 1
 
     def order(self, envelope: Envelope) -> None:
-        """Execute an envelope, once: the replicas' request pools know it afterwards."""
+        """Execute an envelope only once, as the replicas' request pools ensure."""
         if any(known == envelope for batch in self.log for known in batch.envelopes):
             return
         batch = Batch(self.wall_ms, (envelope,))
@@ -208,11 +208,11 @@ class Loopback:
             node.apply(len(self.log), batch)
 
     def operations(self) -> int:
-        """How many operations were ordered, those of repeated envelopes once."""
+        """The number of ordered operations. Repeated envelopes count once."""
         bodies = {e.digest(): e.body for batch in self.log for e in batch.envelopes}
         return sum(len(decode_body(body).operations) for body in bodies.values())
 
 
 def altered(**changes: object) -> Callable[[Reply], Reply]:
-    """Make a member lie: what it signs has these fields."""
+    """Make a member lie by overriding these fields in what it signs."""
     return lambda reply: msgspec.structs.replace(reply, **changes)

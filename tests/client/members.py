@@ -1,4 +1,4 @@
-"""A cluster's keys and record, made from nothing but numbers, and replies signed with them."""
+"""Deterministic keys and an epoch record for a cluster, and replies signed with those keys."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def signer(name: str) -> Ed25519Signer:
 
 @dataclass
 class Members:
-    """n members; `urls` are their client addresses, `others` names of clients beside "app"."""
+    """n members. `urls` are their client addresses; `others` names the clients besides "app"."""
 
     n: int = 4
     urls: list[str] = field(default_factory=list)

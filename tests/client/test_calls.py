@@ -1,4 +1,4 @@
-"""Transactions, leases, compaction: through a client, verified like everything else."""
+"""Transactions, leases and compaction through a client, with verified replies."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_a_serializable_transaction_of_reads_skips_the_log() -> None:
 
 
 def test_failures_with_a_sessions_codes_leave_the_session_alone() -> None:
-    """NotFound and FailedPrecondition are answers like any other when an operation gives them."""
+    """NotFound and FailedPrecondition are ordinary results when an operation returns them."""
 
     async def scenario(loopback: Loopback, client: Client) -> None:
         await client.lease_grant(60, 7)

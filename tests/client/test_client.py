@@ -1,4 +1,4 @@
-"""The client over real WebSockets: true answers, named liars, clear errors."""
+"""The client over real WebSockets: answers are correct, liars are named, and errors are clear."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def test_a_deaf_primary_costs_one_time_out() -> None:
 
 @pytest.mark.timeout(30)
 def test_a_lost_answer_of_more_than_a_mebibyte_is_asked_for_again() -> None:
-    """Replicas keep no answer of this size: reads are sent again, writes end in an error."""
+    """Replicas don't cache answers this large: reads are retried, and writes return an error."""
 
     async def scenario(loopback: Loopback, client: Client) -> None:
         value = b"x" * 1_200_000
@@ -420,7 +420,7 @@ def test_clients_that_share_a_key_do_not_get_each_others_replies() -> None:
             for number in range(20):
                 await client.put("k", str(number))
             await other.put("other", "has read all earlier replies")
-            # from each member, the replies that open the session and may overtake the claim
+            # each member's replies that open the session may arrive before the claim
             assert other.refused.get("unknown-request", 0) <= 3 * len(other.connected)
 
     cluster(scenario)

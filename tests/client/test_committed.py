@@ -19,7 +19,7 @@ RESULTS = msgspec.msgpack.encode((PutResponse(),))
 
 
 class Cluster:
-    """Three members that have executed two entries, and how they answer."""
+    """Three members that have executed two entries, and their replies."""
 
     def __init__(self) -> None:
         self.talk = Conversation(n=3, protocol="raft", trust="Crash")

@@ -1,4 +1,4 @@
-"""A connection to a replica that does not behave: counted, closed, tried again."""
+"""Connections to a misbehaving replica: faults are counted, and the client reconnects."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Script = Callable[[web.WebSocketResponse], Awaitable[None]]
 
 @dataclass
 class Service:
-    """What check_hello needs of a replica."""
+    """The parts of a replica that check_hello needs."""
 
     genesis = MEMBERS.genesis
     verifier = MEMBERS.verifier
@@ -55,7 +55,7 @@ def converse(
     check: Callable[[Seen], Awaitable[None]],
     new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop,
 ) -> None:
-    """Serve `script` to every visit of a connection to member 2, and run `check` beside it."""
+    """Run `script` for each connection to member 2, and run `check` concurrently."""
 
     async def run() -> None:
         async def serve(request: web.Request) -> web.StreamResponse:
@@ -215,7 +215,7 @@ def test_a_replica_that_reads_nothing_does_not_fill_the_memory() -> None:
 
 
 def test_it_ends_when_it_is_cancelled_at_the_moment_of_a_fault() -> None:
-    """A TaskGroup forgets the cancellation then, and a client that closes would wait forever."""
+    """A TaskGroup loses the cancellation in this case, so closing the client would hang."""
 
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)

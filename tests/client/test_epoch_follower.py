@@ -1,4 +1,4 @@
-"""New epoch records are learned from whoever answers, however many members hang."""
+"""The client learns new epoch records from any member that answers, however many hang."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The chain of epoch records, verified without trust in any replica."""
+"""The chain of epoch records is verified without trusting any replica."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_records_do_not_follow_what_they_skip(talk: Conversation) -> None:
 
 
 def test_stolen_old_keys_make_a_chain_that_only_the_anchor_refuses(talk: Conversation) -> None:
-    """A quorum of former members' keys decides another future for their epoch."""
+    """A quorum of former members' keys signs a different successor for their epoch."""
     chain = chain_of(talk)
     anchor = sign_anchor(talk.genesis, chain.current, talk.admin)
     assert chain.anchor_fault(anchor) is None

@@ -31,7 +31,7 @@ Scenario = Callable[[Processes, Path], Awaitable[None]]
 
 
 def cluster(tmp_path: Path, scenario: Scenario, liar: int | None = None) -> None:
-    """Run a scenario with four replicas and a directory as `dwcp up` makes it."""
+    """Run a scenario with four replicas and a data directory like that of `dwcp up`."""
 
     async def run(processes: Processes) -> None:
         async with Http() as http:
@@ -83,7 +83,7 @@ async def dwcp(
     )
     out, problems = await process.communicate(stdin)
     assert process.returncode is not None
-    slow = re.compile(r"^Executing <.*seconds\n", re.MULTILINE)  # the machine, not the command
+    slow = re.compile(r"^Executing <.*seconds\n", re.MULTILINE)  # caused by a slow machine
     return process.returncode, out, slow.sub("", problems.decode())
 
 
@@ -197,7 +197,7 @@ def test_without_a_quorum_the_error_says_what_is_known(tmp_path: Path) -> None:
 
 
 def test_a_watch_outlives_a_killed_primary_and_sees_a_lease_end(tmp_path: Path) -> None:
-    """Nobody asks for anything while the lease ends; one member is gone for good by then."""
+    """No requests are sent while the lease expires, and one member is permanently down."""
 
     async def scenario(processes: Processes, directory: Path) -> None:
         async with Client.from_directory(directory) as client, client.watch("k") as watch:

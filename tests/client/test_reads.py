@@ -1,4 +1,4 @@
-"""Reads beside the log: enough equal replies, or the log; whatever f liars say."""
+"""Reads that bypass the log need enough matching replies, or fall back to it, despite f liars."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Asking:
         return out.send
 
     def ask(self, *reads: RangeRequest) -> tuple[int, Query]:
-        """Submit reads; the query that goes to every member."""
+        """Submit reads, and return the query that is sent to every member."""
         ticket = self.core.submit(reads)
         sends = self.poll()
         assert [m for m, _ in sends] == list(range(self.members.n))
@@ -69,7 +69,7 @@ class Asking:
         self.core.received(member, reply, self.now_ms)
 
     def is_ordered(self, ticket: int) -> bool:
-        """The ticket went into the log's queue: a session is opened for it."""
+        """Whether the ticket was queued for the log, which opens a session for it."""
         assert ticket not in self.outcomes
         (_, envelope), *_ = [*self.poll(), *self.poll()]
         assert isinstance(envelope, Envelope)
@@ -106,7 +106,7 @@ def test_a_serializable_read_takes_f_plus_one_wherever_reads_are_fast_or_not() -
 
 
 def test_serializable_reads_spare_the_members_that_are_not_needed() -> None:
-    """Counted: queries sent. One in 16 goes to all, to see who is quickest now."""
+    """Counts the queries sent. One in 16 goes to all members, to find the fastest ones."""
     asking = Asking(fast=False)
     counts = []
     for _ in range(17):
@@ -172,7 +172,7 @@ def test_without_fast_reads_one_member_can_only_force_the_log(last: tuple[bytes,
 
 
 def test_a_hung_member_delays_few_reads_and_only_briefly() -> None:
-    """Counted: the reads that ask all members, of one read every 10 ms for a minute."""
+    """Reads every 10 ms for a minute, and counts the reads that query all members."""
     asking = Asking(fast=False)
     reads, tried = asking.core.reads, 0
     assert reads is not None
@@ -215,7 +215,7 @@ def test_where_reads_are_fast_what_is_ordered_waits_for_a_quorum() -> None:
 @pytest.mark.parametrize(
     "others",
     [
-        [(OLD, 2), (NEW, 3)],  # a write is passing
+        [(OLD, 2), (NEW, 3)],  # a write is in progress
         [(OLD, 3), (NEW, 3)],  # somebody lies
         [(NEW, 4), (NEW, 3)],  # one result, two states
     ],
@@ -241,7 +241,7 @@ def test_silence_sends_the_read_through_the_log_in_time() -> None:
 
 
 def test_a_read_that_is_the_first_thing_to_be_ordered_wakes_the_shell() -> None:
-    """The shell asks for a session before it polls; the fall-back comes out of the poll."""
+    """The shell checks for a session before it polls, but the poll triggers the fallback."""
     asking = Asking()
     _, query = asking.ask(READ)
     for member in range(4):
@@ -312,7 +312,7 @@ def test_lies_are_named_early_and_late_and_the_passing_of_a_write_is_none() -> N
     _, query = asking.ask(READ)
     asking.say(6, query, OLD, revision=3)
     asking.say(5, query, OLD, revision=2)
-    asking.say(5, query, NEW, revision=3)  # asked twice by the network: no lie
+    asking.say(5, query, NEW, revision=3)  # a duplicated query, not a lie
     for member in range(4):
         asking.say(member, query, NEW, revision=3)
     asking.poll()
@@ -417,7 +417,7 @@ class Growing(Asking):
             self.core.connected(member)
 
     def grow(self) -> None:
-        """The client learns of the next record, and has links to all."""
+        """The client learns the next record and connects to all members."""
         m = self.members
         record = msgspec.structs.replace(self.seven, epoch=1, previous=m.genesis.hash())
         self.core.checker.records.add(CertifiedRecord(record, 0, ()))
@@ -438,7 +438,7 @@ class Growing(Asking):
 
 
 def test_a_read_asked_of_four_is_not_answered_by_the_liars_among_seven() -> None:
-    """Two liars of seven would be f+1 of four."""
+    """Two liars are tolerated among seven members, but would be f+1 among four."""
     asking = Growing(fast=True)
     ticket = asking.core.submit([OLD_READ])
     (_, query), *_ = asking.poll()
@@ -452,7 +452,7 @@ def test_a_read_asked_of_four_is_not_answered_by_the_liars_among_seven() -> None
 
 
 def test_a_fast_read_asked_of_too_few_goes_through_the_log() -> None:
-    """Four were asked, five of seven must agree."""
+    """Four members were asked, but five of seven must agree."""
     asking = Growing(fast=True)
     asking.core.submit([READ])
     (_, query), *_ = asking.poll()

@@ -1,4 +1,4 @@
-"""f liars with any content never make a wrong answer accepted, and only liars are named."""
+"""f liars can never make the client accept a wrong answer, and only liars are accused."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_a_forged_contradiction_convicts_nobody() -> None:
         ((7, 3, OK), (9, 5, results(EnvelopeFailure(5, "no session"))), False),
         ((7, 3, OK), (7, 3, results(Failure(8, "full"))), True),
         ((7, 3, results(Failure(8, "full"))), (7, 3, OK), True),
-        # Another version of the replica may say the same in other words.
+        # Another version of the replica may word the same error differently.
         ((7, 3, results(Failure(8, "full"))), (7, 3, results(Failure(8, "no space"))), False),
         ((7, 3, results(Failure(8, "full"))), (7, 3, results(Failure(9, "full"))), True),
     ],
@@ -228,7 +228,7 @@ def test_what_a_member_did_not_sign_is_no_rejection_of_its_own() -> None:
         (0, msgspec.structs.replace(good, epoch=1), "another-epoch"),
         (1, good, "another-member"),
         (1, msgspec.structs.replace(good, member=1), "signature"),
-        # an honest replica rejects a copy with another signature: that is no word on this one
+        # an honest replica's rejection of a copy with another signature does not apply to this one
         (0, members.rejected(0, spoiled, "signature", "it does not verify"), "signature"),
         (0, _other_kind(members), "signature"),
         (2, msgspec.structs.replace(members.busy(2, ENVELOPE, 9), retry_after_ms=10), "signature"),
@@ -242,7 +242,7 @@ def test_what_a_member_did_not_sign_is_no_rejection_of_its_own() -> None:
 
 
 def _other_kind(members: Members) -> Rejected:
-    """A Rejected under the signature of a Busy of the same member."""
+    """A Rejected message that carries the signature of the same member's Busy message."""
     busy = members.busy(0, ENVELOPE, 9)
     return Rejected(busy.request, "malformed", "", 0, 0, busy.sig)
 
@@ -312,7 +312,7 @@ CONTENTS = [
 @settings(max_examples=300)
 @given(data=st.data(), n=st.sampled_from([4, 7]))
 def test_f_liars_never_win(data: st.DataObject, n: int) -> None:
-    """Honest members say the truth or nothing; liars say anything, also in others' names."""
+    """Honest members answer correctly or not at all. Liars send anything, even as other members."""
     members = Members(n)
     liars = data.draw(st.sets(st.integers(0, n - 1), min_size=0, max_size=members.f))
     honest = [m for m in range(n) if m not in liars]
@@ -328,12 +328,12 @@ def test_f_liars_never_win(data: st.DataObject, n: int) -> None:
             lie = members.reply(
                 claimed, REQUEST, index=index, revision=revision, content=content, signed_by=liar
             )
-            # On its own connection, or on one that it took over.
+            # On the liar's own connection, or on one that it hijacked.
             messages.append((data.draw(st.sampled_from([liar, claimed])), lie))
         for liar in sorted(liars):
             messages.append((liar, members.rejected(liar, ENVELOPE, "malformed", "")))
             messages.append((liar, members.busy(liar, ENVELOPE, 10)))
-            # in all names, on whatever connection
+            # impersonate every member, on any connection
             stolen = members.rejected(liar, ENVELOPE, "malformed", "")
             for member in range(n):
                 message = msgspec.structs.replace(stolen, member=member)

@@ -1,4 +1,4 @@
-"""Callers share envelopes: counted are envelopes, signatures and operations, never times."""
+"""Callers share envelopes. These tests count envelopes, signatures and operations, not time."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_single_caller_never_waits() -> None:
 
 
 def test_callers_in_a_loop_share_one_envelope() -> None:
-    """Each of 16 callers asks again as soon as it is answered."""
+    """Each of 16 callers sends its next request as soon as it gets an answer."""
     world = opened(Limits())
     asked = ask(world, 16)
     for _ in range(12):
@@ -95,7 +95,7 @@ def test_an_envelope_that_is_late_delays_nobody_else() -> None:
 def test_64_callers_cost_one_envelope_one_signature_and_two_verifications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """For each round, with all four members answering; f+1 = 2 equal answers are enough."""
+    """The cost is per round, with all four members answering. f+1 = 2 matching answers suffice."""
     world = opened(Limits())
     counts: Counter[str] = Counter()
     sign, check = Ed25519Signer.sign, Ed25519Verifier.check

@@ -47,9 +47,9 @@ def answer(world: World, envelope: Envelope, *content: Result, members: tuple[in
 
 
 def opened(limits: Limits | None = None, n: int = 4) -> World:
-    """A world whose client has session 5 open, with nothing under way.
+    """A world whose client has session 5 open and no requests in flight.
 
-    Without limits each operation leaves at once: test_folding.py is about those that wait.
+    Without limits, each operation is sent at once. test_request_pacer.py covers those that wait.
     """
     world = World(n=n, limits=limits or Limits(apart_ms=0))
     world.connect()

@@ -1,4 +1,4 @@
-"""Exactly once, whatever the network, f liars and forgotten sessions do to a whole history."""
+"""Exactly-once execution over whole histories, despite network faults, liars and lost sessions."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def check_discipline(world: World) -> None:
 
 
 def check_outcomes(world: World, tickets: dict[int, PutRequest]) -> None:
-    """Every answer is the one of the honest members' log; every key was written at most once."""
+    """Every answer matches the honest members' log, and every key was written at most once."""
     written = world.read_all()
     for ticket, operation in tickets.items():
         outcome = world.outcomes[ticket]

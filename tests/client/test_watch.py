@@ -1,4 +1,4 @@
-"""Watches through a client: every event once and in order, whatever f members do."""
+"""Watches deliver every event once and in order, whatever f members do."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cluster(scenario: Callable[[Loopback, Client], Awaitable[None]]) -> None:
 
 
 async def take(watch: Watch, count: int) -> list[News]:
-    """The next news with events."""
+    """The next update that contains events."""
     found: list[News] = []
     async with asyncio.timeout(PATIENCE_S):
         async for news in watch:
@@ -100,12 +100,12 @@ def reorder(page: Page) -> Page:
 
 
 def run_ahead(page: Page) -> Page:
-    """Claims that nothing happens for a long time to come."""
+    """Claims that nothing happened, up to a revision far in the future."""
     return msgspec.structs.replace(page, upto=(10**6, LAST), events=encode_events(()))
 
 
 def compacted(page: Page) -> Page:
-    """Claims that all of it is compacted."""
+    """Claims that all revisions are compacted."""
     return msgspec.structs.replace(page, compact_revision=10**6)
 
 
@@ -164,7 +164,7 @@ def test_a_page_counts_only_over_its_members_signature() -> None:
 
 
 def test_the_loss_of_any_member_loses_and_repeats_nothing() -> None:
-    """Each member in turn goes and comes back while keys are written."""
+    """Each member in turn stops and restarts while keys are written."""
 
     async def scenario(loopback: Loopback, client: Client) -> None:
         async with client.watch("k") as watch:
@@ -271,7 +271,7 @@ def test_progress_says_how_far_the_history_has_come() -> None:
 
 
 def test_an_event_that_fills_a_page_is_delivered_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The page after it says that its revision has no more events, which the client waits for."""
+    """The client must wait for the next page, which says that the revision has no more events."""
     monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1)
     monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)
 
@@ -310,7 +310,7 @@ def test_pulls_of_a_lost_connection_are_forgotten() -> None:
 
 
 def test_an_event_is_what_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pages may end anywhere: even one event at a time, all of a revision comes together."""
+    """A revision's events are delivered together, even if each page holds only one event."""
     monkeypatch.setattr("dwcp_replica.node.pending_pulls.PAGE_EVENTS_MAX", 1)
 
     async def scenario(loopback: Loopback, client: Client) -> None:

@@ -1,4 +1,4 @@
-"""The sans-IO part of watches, where epochs and members change while it is asked and told."""
+"""The sans-IO core of watches, with epochs and members that change while pulls are in flight."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ replace = msgspec.structs.replace
 
 
 class Watching:
-    """A watch of the key k by a client, and members that answer it as the test says."""
+    """A client's watch on the key k, and members with scripted answers."""
 
     def __init__(self) -> None:
         self.members = Members()
@@ -34,14 +34,14 @@ class Watching:
         self.watch = self.core.add(b"k", b"\0", 1, prev_kv=True)
 
     def stranger(self, number: int) -> Member:
-        """Somebody who is not a member yet."""
+        """A replica that is not a member yet."""
         key = Ed25519Signer(digest("test-key", b"stranger %d" % number))
         self.keys[key.public_key] = key
         url = f"http://127.0.0.1:{number}"
         return Member(f"test-{number}", key.public_key, digest("cert", b"s"), "127.0.0.1:1", url)
 
     def next_record(self, members: Sequence[Member]) -> CertifiedRecord:
-        """A record of these members that a quorum of the present ones has decided."""
+        """A record with these members, decided by a quorum of the current members."""
         genesis, before = self.members.genesis, self.checker.records.current
         record = replace(
             before, epoch=before.epoch + 1, previous=before.hash(), members=tuple(members)
@@ -55,7 +55,7 @@ class Watching:
         return CertifiedRecord(record, 0, votes)
 
     def enter(self, members: Sequence[Member]) -> None:
-        """The client verifies such a record, and reaches everybody whom it names."""
+        """The client verifies such a record and connects to all of its members."""
         before = set(self.checker.current)
         assert self.checker.learn([self.next_record(members)]) is None
         self.core.entered()
@@ -78,7 +78,7 @@ class Watching:
         return self.delivered()
 
     def page(self, member: int, pull: Pull, value: bytes, record: CertifiedRecord | None) -> Page:
-        """What a member says happened in revision 2, signed under a record or the present one."""
+        """A member's page for revision 2, signed under the given record or the current one."""
         present = self.checker.records.current if record is None else record.record
         identity = self.checker.peers[member].identity
         number = present.member_with(identity)
@@ -120,7 +120,7 @@ def test_whoever_spoke_of_an_unknown_epoch_is_asked_again() -> None:
 
 
 def test_an_answer_of_the_epoch_before_still_counts() -> None:
-    """It was on its way when the record was learned; history is the same in every epoch."""
+    """The answer was in flight when the record arrived. History is the same in every epoch."""
     world = Watching()
     asked = world.pulls()
     answers = [world.page(member, asked[member], b"v", None) for member in (2, 3)]
@@ -191,7 +191,7 @@ def changed(key: bytes, *, compacted: bool = False, before: bytes = b"old") -> W
 
 
 def test_members_on_both_sides_of_a_compaction_are_honest() -> None:
-    """Each renders the event when it is asked: one before it executes the compaction."""
+    """Each member renders the event on request, and one does so before it has compacted."""
     for compacted in itertools.product((False, True), repeat=3):
         world = Watching()
         asked = world.pulls()

@@ -1,9 +1,9 @@
-"""A small world around one SessionCore: real stores behind a network that loses and reorders.
+"""A small simulation of one SessionCore and real stores, on a lossy, reordering network.
 
-Agreement is taken for granted here (one list of batches, the simulator's subject): any member
-that has an envelope puts it into the log. Everything else is as the replicas do it: every honest
-member applies the log to a store of its own, at its own pace; answers what was executed to the
-client; repeats stored answers; rejects what its store refuses for good. Liars sign what they like.
+Consensus is assumed here, because the simulator tests it. The log is one list of batches, and any
+member that has an envelope appends it. Everything else works as in the replicas. Each honest member
+applies the log to its own store at its own pace, replies to the client, repeats stored answers, and
+rejects envelopes that its store permanently refuses. Liars sign whatever they like.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ Lie = Callable[["World", int, Envelope], list[ReplicaMessage]]
 
 @dataclass
 class Faults:
-    """Probabilities for each message, and who lies how."""
+    """Fault probabilities per message, and which members lie in which way."""
 
     loss: float = 0.0
     duplicate: float = 0.0
@@ -130,7 +130,7 @@ class World:
         self.log.append(Batch(WALL_MS + self.now_ms, envelopes))
 
     def apply(self, member: int, count: int = 1) -> list[Reply]:
-        """Let a member execute up to `count` entries of the log; its replies."""
+        """Let a member execute up to `count` log entries, and return its replies."""
         store, replies = self.stores[member], []
         for _ in range(count):
             if store.applied_index >= len(self.log):
@@ -153,7 +153,7 @@ class World:
         )
 
     def admit(self, member: int, envelope: Envelope) -> list[ReplicaMessage]:
-        """What a member does with an envelope from the client, and answers at once."""
+        """Pass a client's envelope to a member, and return the immediate replies."""
         if (lie := self.faults.liars.get(member)) is not None:
             return lie(self, member, envelope)
         body = decode_body(envelope.body)
@@ -171,7 +171,7 @@ class World:
                 return []
 
     def read_all(self) -> dict[bytes, KeyValue]:
-        """All keys once the whole log is executed, read by an envelope of another session."""
+        """Execute the whole log, then read all keys in a separate session."""
         reader = Store(self.members.genesis, self.store_limits)
         for index, batch in enumerate(self.log, start=1):
             reader.apply(index, batch)
@@ -213,7 +213,7 @@ class World:
             self.core.connected(member)
 
     def run(self, *, steps: int = 4000) -> None:
-        """Until nothing waits; fails when that takes too long."""
+        """Run until no requests are pending. Fails if that takes too long."""
         for _ in range(steps):
             self.step()
             if self.core.idle:
@@ -222,7 +222,7 @@ class World:
         raise AssertionError(f"not done after {steps} steps: {self.core.deadline_ms()}")
 
     def heal(self) -> None:
-        """From now on the network is perfect; liars stay liars."""
+        """Stop all network faults. Liars keep lying."""
         self.faults.loss = self.faults.duplicate = self.faults.reconnect = 0.0
 
     def _pass_on(self, messages: Sequence[_T]) -> list[_T]:
@@ -235,7 +235,7 @@ class World:
         return passed
 
     def _take(self, queue: list[_T]) -> list[_T]:
-        """Some messages from the queue, in order unless the network reorders."""
+        """Take some messages from the queue, in order unless the network reorders them."""
         if self.faults.reorder:
             self.random.shuffle(queue)
             count = self.random.randint(0, len(queue))
@@ -257,7 +257,7 @@ def rejecting(world: World, member: int, envelope: Envelope) -> list[ReplicaMess
 
 
 def forging(world: World, member: int, envelope: Envelope) -> list[ReplicaMessage]:
-    """A liar that signs a wrong answer at once, and gives it in all other names as well."""
+    """A liar that immediately signs a wrong answer, and also sends it as every other member."""
     count = len(decode_body(envelope.body).operations)
     content = results(*[PutResponse()] * count)
     view = world.random.randint(0, 2**62)

@@ -1,4 +1,4 @@
-"""A real cluster with a gateway, and a real browser before it."""
+"""A real cluster with a gateway, and a real browser connected to it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _missing(what: str) -> None:
 
 @dataclass
 class Cluster:
-    """A cluster on this machine, through the command line."""
+    """A local cluster, controlled through the CLI."""
 
     root: Path
     console: str = ""
@@ -52,7 +52,7 @@ class Cluster:
         return done.stdout
 
     def user(self, name: str, password: str) -> str:
-        """A line for the gateway's file of users."""
+        """A line for the gateway's user file."""
         return subprocess.run(
             [*DWCP, "gateway-user", name, "--client", "default"],
             input=f"{password}\n",
@@ -63,14 +63,14 @@ class Cluster:
         ).stdout
 
     def kill(self, member: str, number: int = signal.SIGKILL) -> None:
-        """Its supervisor starts it again."""
+        """Kill a member. The supervisor restarts it."""
         os.kill(int((self.root / "members" / member / "LOCK").read_text()), number)
 
     def lie(self) -> None:
-        """Have quickstart-1 lie, and let it lead. Only for a cluster that runs PBFT."""
+        """Make quickstart-1 lie and become the leader. Requires a cluster that runs PBFT."""
         (self.root / "testing.json").write_text('{"quickstart-1": "equivocate"}')
         self.kill("quickstart-1")
-        self.dwcp("put", "a", "b")  # it starts again meanwhile
+        self.dwcp("put", "a", "b")  # the member restarts in the meantime
         self.kill("quickstart-0")
         self.dwcp("put", "a", "b")
 
@@ -81,7 +81,7 @@ class Cluster:
 
 
 def status_of(page: Page, path: str, body: object = None) -> int:
-    """Call the console's API with the page's session, past the page's own checks."""
+    """Call the console's API with the page's session, bypassing the page's own checks."""
     script = """([path, body]) => fetch(`api/${path}`, body ? {
         method: "POST", headers: {"DWCP-Console": "1"}, body: JSON.stringify(body)
     } : {}).then((response) => response.status)"""
@@ -137,7 +137,7 @@ def start_gateway(cluster: Cluster, *options: str) -> tuple[subprocess.Popen[str
 
 @contextmanager
 def running(directory: Path, manifest: str, *options: str) -> Iterator[Cluster]:
-    """A cluster of `dwcp up`, with the address of the console that it prints."""
+    """A cluster started by `dwcp up`, with the console address that it prints."""
     found = Cluster(directory)
     path = str(ROOT / manifest)
     try:
@@ -163,7 +163,7 @@ def store(cluster: Cluster) -> Iterator[SyncClient]:
 
 @pytest.fixture
 def load(store: SyncClient) -> Iterator[None]:
-    """Somebody writes all the time."""
+    """Write continuously in the background."""
     ended = threading.Event()
 
     def write() -> None:
@@ -185,7 +185,7 @@ def console(cluster: Cluster) -> str:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Ends with this module: while Playwright runs, tests cannot start event loops of their own."""
+    """Module-scoped, because tests cannot start their own event loops while Playwright runs."""
     path = shutil.which("chromium")
     if path is None:
         _missing("chromium isn't installed: apt-get install chromium")
@@ -221,7 +221,7 @@ def page(context: BrowserContext) -> Iterator[Page]:
 
 @pytest.fixture(scope="session")
 def packages() -> Path:
-    """The page's packages, installed as its lock file says."""
+    """Install the page's packages from its lock file."""
     if shutil.which("npm") is None:
         _missing("npm isn't installed: apt-get install nodejs npm")
     found = SOURCES / "node_modules"
@@ -233,7 +233,7 @@ def packages() -> Path:
 
 @pytest.fixture(scope="session")
 def axe(packages: Path) -> Callable[[Page], None]:
-    """Fails with what axe finds on a page: rules of WCAG 2.2 AA and good habits."""
+    """Fails if axe finds violations of WCAG 2.2 AA or best practices on a page."""
     source = (packages / "axe-core" / "axe.min.js").read_text()
 
     def check(page: Page) -> None:
@@ -247,7 +247,7 @@ def axe(packages: Path) -> Callable[[Page], None]:
 
 @pytest.fixture(scope="session")
 def picture() -> Callable[[Page, str], None]:
-    """Keeps screenshots for docs/, with DWCP_PICTURES=write."""
+    """Saves screenshots for docs/ if DWCP_PICTURES=write."""
 
     def keep(page: Page, name: str) -> None:
         if os.environ.get("DWCP_PICTURES") == "write":

@@ -1,4 +1,4 @@
-"""The console in Chromium, before a real cluster that loses a member while the page is open."""
+"""The console in Chromium, against a real cluster that loses a member while the page is open."""
 
 from __future__ import annotations
 
@@ -227,7 +227,7 @@ def test_it_works_with_the_keyboard_alone(page: Page, console: str) -> None:
 
 @pytest.fixture
 def guarded(cluster: Cluster) -> Iterator[str]:
-    """A console whose users sign in: ann may do everything that its client may."""
+    """A console that requires sign-in. The user ann has all permissions of its client."""
     users = cluster.root / "users"
     users.write_text(cluster.user("ann", "secret"))
     process, address = start_gateway(cluster, "--users", str(users))

@@ -1,4 +1,4 @@
-"""The example of a state machine of one's own, on four real processes."""
+"""The example of a custom state machine, on four real processes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_money_is_neither_made_nor_lost_by_moving_it(ledger) -> None:  # type: i
 
 @pytest.mark.processes
 def test_a_cluster_runs_it(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
-    """Exactly once, refused with its reason, and kept while replicas are killed and come back."""
+    """Commands run exactly once, refusals give a reason, and state survives killed replicas."""
     path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
 
     async def run(processes: Processes) -> None:
@@ -101,7 +101,7 @@ def test_a_cluster_runs_it(tmp_path: Path, ledger) -> None:  # type: ignore[no-u
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_member_killed_while_it_fetches_the_state(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
-    """It has lost its state, and is killed again and again soon after its start."""
+    """The member has lost its state, and is repeatedly killed soon after it starts."""
     path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
     options = ("--machine", "ledger:Ledger", "--log-bytes", "200000")
 

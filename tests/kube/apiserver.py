@@ -1,7 +1,7 @@
-"""A small stand-in for the Kubernetes API server: resource versions, conflicts, label selectors.
+"""A small fake Kubernetes API server: resource versions, conflicts, label selectors.
 
-What the real one does beyond that (garbage collection, admission, server-side apply of lists) is
-tested in the sandbox. Here a test decides when it is away and sees every write.
+Other features (garbage collection, admission, server-side apply of lists) are tested in the
+sandbox. Here, a test controls when the server is down and sees every write.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PATH = re.compile(
 class ApiServer:
     """Objects by plural, namespace and name. `away` makes every request fail.
 
-    Evictions are allowed while `evictions` is not 0; `invalid` says why a Pod is not taken.
+    Evictions are allowed while `evictions` is not 0. `invalid` is the reason to reject a Pod.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class ApiServer:
         self._uids = itertools.count(1)
 
     def put(self, plural: str, body: Object) -> Object:
-        """Place an object as if somebody else had made it."""
+        """Store an object as if another client had created it."""
         metadata = body["metadata"]
         metadata.setdefault("uid", f"uid-{next(self._uids)}")
         metadata["resourceVersion"] = str(next(self._versions))

@@ -1,8 +1,8 @@
-"""One sandbox with the operator in it for all tests here, started when the first one asks.
+"""One sandbox with the operator, shared by all tests here and started on first use.
 
     sudo env PYTHONPATH=tests .venv/bin/pytest -m kube tests/kube
 
-DWCP_KUBE_KEEP=1 leaves it up for the next run. A sandbox that was up before stays up.
+DWCP_KUBE_KEEP=1 leaves it running for the next run. A sandbox that was already running stays up.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def sandbox() -> Iterator[Sandbox]:
 
 @pytest.fixture(scope="session")
 def exits(sandbox: Sandbox) -> Iterator[ExitWatch]:
-    """Watches how all members' containers end."""
+    """Watches the exits of all member containers."""
     watch = ExitWatch(sandbox)
     watch.start()
     yield watch
@@ -97,7 +97,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 @pytest.fixture(scope="module")
 def namespace(request: pytest.FixtureRequest, sandbox: Sandbox) -> Iterator[str]:
-    """A namespace of the test module's own, emptied at the end."""
+    """A separate namespace for the test module, cleaned up at the end."""
     name = request.module.__name__.rsplit(".", 1)[-1].replace("_", "-")
     product.make_namespace(sandbox, name)
     yield name

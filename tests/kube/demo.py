@@ -1,4 +1,4 @@
-"""The main job on real Kubernetes, step by step, with the seconds each took.
+"""The main workflow on real Kubernetes, step by step, with the duration of each step.
 
     sudo env PYTHONPATH=tests .venv/bin/python -m kube.demo          # or: make kube-demo
     sudo env PYTHONPATH=tests .venv/bin/python -m kube.demo down     # or: make kube-down
@@ -26,12 +26,12 @@ KUBECTL = "sudo env PYTHONPATH=tests .venv/bin/python -m sandbox kubectl"
 
 @dataclass
 class Table:
-    """What was shown, and how long it took."""
+    """The demo's steps and their durations."""
 
     rows: list[tuple[str, float, str]] = field(default_factory=list)
 
     def step(self, what: str, act: Callable[[], object], limit_s: float | None = None) -> None:
-        """Do one thing; with a limit, it must not take longer."""
+        """Run one step. If it has a time limit, fail when it takes longer."""
         say(f"== {what}")
         began = time.monotonic()
         shown = act()
@@ -41,7 +41,7 @@ class Table:
             raise SandboxError(f"{what}: took {took_s:.1f} s, and at most {limit_s:.0f} s are good")
 
     def print(self) -> None:
-        """The table."""
+        """Print the table."""
         width = max(len(what) for what, _, _ in self.rows)
         print()
         for what, took_s, shown in self.rows:
@@ -50,7 +50,7 @@ class Table:
 
 
 def demo(sandbox: Sandbox) -> None:
-    """Everything from an empty machine to a cluster that has lost two primaries."""
+    """Run all steps, from an empty machine to a cluster that has lost two primaries."""
     table, cluster = Table(), Cluster(sandbox, "default", "quickstart")
     table.step("Kubernetes, image, operator", lambda: product.up(sandbox))
     clear(cluster)
@@ -89,20 +89,20 @@ def apply(cluster: Cluster) -> str:
 
 
 def ready(cluster: Cluster) -> str:
-    """Until all members vote, without lag."""
+    """Wait until all members vote and none lags."""
     cluster.wait_all_ready(60)
     status = cluster.status()
     return f"{status['ready']} in view {status['view']}, primary {status['primary']}"
 
 
 def chosen(cluster: Cluster) -> str:
-    """Until the members have measured their network and switched."""
+    """Wait until the members have measured their network and switched modes."""
     cluster.wait_mode("Datacenter", 60)
     return str(cluster.status()["modeReason"])
 
 
 def write_and_read(cluster: Cluster, value: str) -> str:
-    """Two commands in the client's pod."""
+    """Write and read with two commands in the client's pod."""
     cluster.put("colour", value)
     seen = cluster.get("colour")
     if seen != value:
@@ -111,7 +111,7 @@ def write_and_read(cluster: Cluster, value: str) -> str:
 
 
 def kill(cluster: Cluster) -> str:
-    """SIGKILL to the primary's process, then wait for another primary."""
+    """Send SIGKILL to the primary's process, then wait for a new primary."""
     status = cluster.status()
     victims.replica(cluster.namespace, status["primary"]).kill()
     return until_led(cluster, status)
@@ -125,7 +125,7 @@ def delete(cluster: Cluster) -> str:
 
 
 def until_led(cluster: Cluster, before: dict[str, object]) -> str:
-    """Until f+1 members agree on a later view."""
+    """Wait until f+1 members agree on a later view."""
     view = before["view"]
     assert isinstance(view, int)
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(view), 30)
@@ -134,7 +134,7 @@ def until_led(cluster: Cluster, before: dict[str, object]) -> str:
 
 
 def main() -> int:
-    """`down` removes everything; otherwise the demo."""
+    """Run the demo, or remove everything if the argument is `down`."""
     act = {(): demo, ("down",): product.down}.get(tuple(sys.argv[1:]))
     if act is None:
         print("usage: python -m kube.demo [down]", file=sys.stderr)

@@ -1,8 +1,8 @@
-"""Watches how members' containers end, so that a crash fails the test during which it happened.
+"""Watches member containers exit, so that a crash fails the test during which it happened.
 
-Members that crash are restarted and catch up, so a test can pass although some of them crashed.
-A Pod that is deleted takes its exit code and its log with it. Therefore a thread watches all
-member Pods, notes each exit code, and keeps a hard link to each log.
+Crashed members restart and catch up, so a test could otherwise pass despite crashes. Deleting a Pod
+also deletes its exit code and its log. A thread therefore watches all member Pods, records each
+exit code, and keeps a hard link to each log.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from sandbox.shell import SandboxError
 
 SIGKILLED: Final = 137
 NODE_LOST: Final = frozenset({"Unknown", "ContainerStatusUnknown"})
-"""Reasons that the kubelet reports for containers that ended while it did not run."""
+"""Reasons that the kubelet reports for containers that exited while the kubelet was down."""
 _SELECTOR: Final = "app.kubernetes.io/component=member"
 _PODS: Final = f"/api/v1/pods?watch=1&labelSelector={quote(_SELECTOR)}"
 _AGAIN_S: Final = 0.5
@@ -87,7 +87,7 @@ class ExitWatch:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the watch."""
+        """Stop watching."""
         self._stopping = True
         if self._process is not None:
             self._process.kill()
@@ -133,7 +133,7 @@ class ExitWatch:
                     event = json.loads(line)
                     if event["type"] in {"ADDED", "MODIFIED", "DELETED"}:
                         self._take(event["object"])
-            time.sleep(_AGAIN_S)  # the API server is away, or has ended the watch
+            time.sleep(_AGAIN_S)  # the API server is down, or has closed the watch
 
     def _take(self, pod: dict[str, Any]) -> None:
         metadata = pod["metadata"]

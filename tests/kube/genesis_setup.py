@@ -1,4 +1,4 @@
-"""A cluster on the stand-in for an API server: its platform, and a genesis that all have signed."""
+"""A cluster on the fake API server, with its platform and a fully signed genesis."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IDENTITIES = {
     for name, signer in SIGNERS.items()
 }
 NO_HTTP = cast(aiohttp.ClientSession, None)
-"""For tests that ask no member."""
+"""For tests that don't contact any member."""
 
 
 def always() -> None:
@@ -68,7 +68,7 @@ async def look(api: KubeApi) -> Snapshot:
 
 
 async def with_keys(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatform]:
-    """A cluster of two clients before its genesis is made."""
+    """A cluster with two clients, before its genesis is created."""
     server.put("dwcpclusters", resource(clients=["app", "batch"]))
     platform = platform_of(api)
     await platform.read()
@@ -77,7 +77,7 @@ async def with_keys(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatf
 
 
 async def refreshed(platform: KubePlatform) -> Genesis:
-    """What a new operator knows after it has read everything."""
+    """The state of a new operator after it has read all objects."""
     await platform.read()
     genesis = Genesis(platform)
     genesis.refresh()
@@ -91,7 +91,7 @@ def signed_by_all(genesis: SignedGenesis) -> SignedGenesis:
 
 
 async def published(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatform]:
-    """A cluster that has begun."""
+    """A cluster whose genesis is published."""
     genesis, platform = await with_keys(server, api)
     await genesis.create(IDENTITIES)
     assert genesis.signed is not None

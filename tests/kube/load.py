@@ -63,7 +63,7 @@ class Written:
 
 
 class Load:
-    """Writes while the block runs; the client's pod must be there. `result` is set at its end."""
+    """Writes while the block runs, then sets `result`. The client's pod must exist."""
 
     def __init__(self, cluster: Cluster) -> None:
         pod = cluster.sandbox.get("pod", f"{cluster.name}-app", cluster.where)

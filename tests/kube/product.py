@@ -1,4 +1,4 @@
-"""The product on the sandbox: its image built and loaded, its charts installed."""
+"""Builds DWCP's image, loads it into the sandbox, and installs the charts."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _files() -> Iterator[Path]:
 
 
 def build(sandbox: Sandbox) -> tuple[str, Path]:
-    """The image's name and its archive, built unless it is there."""
+    """The image's name and archive. Builds the image if it doesn't exist."""
     packages.extend_path()
     packages.ensure()
     tag = image_tag()
@@ -74,7 +74,7 @@ def build(sandbox: Sandbox) -> tuple[str, Path]:
 
 
 def up(sandbox: Sandbox, *, nodes: int = 1) -> str:
-    """Sandbox, image, definition and operator; returns the image's name."""
+    """Set up the sandbox, image, CRD and operator. Returns the image's name."""
     packages.require_root()
     tag, archive = build(sandbox)
     bring_up.up(sandbox, nodes, VOLUMES, [archive])
@@ -83,7 +83,7 @@ def up(sandbox: Sandbox, *, nodes: int = 1) -> str:
 
 
 def down(sandbox: Sandbox) -> None:
-    """Leave nothing behind."""
+    """Remove the sandbox and everything in it."""
     packages.require_root()
     teardown.down(sandbox.layout, sandbox.processes)
 
@@ -170,7 +170,7 @@ class Cluster:
         self.sandbox.wait(*words, timeout_s=timeout_s)
 
     def wait_all_ready(self, timeout_s: float = 60.0) -> None:
-        """Until every member votes in one view and has executed what the others have."""
+        """Wait until all members vote in the same view and have caught up."""
         self.sandbox.wait_until(self.lacking, timeout_s)
 
     def lacking(self) -> str:
@@ -201,7 +201,7 @@ class Cluster:
         self.sandbox.wait(*words, timeout_s=60)
 
     def dwcp(self, *words: str, timeout_s: float = 40.0) -> str:
-        """Run the command line in the client's pod."""
+        """Run the CLI in the client's pod."""
         command = ["exec", f"{self.name}-app", self.where, "--", "dwcp", *words]
         data = ["--data", "/etc/dwcp"]
         return self.sandbox.kubectl(*command, *data, timeout_s=timeout_s)
@@ -214,7 +214,7 @@ class Cluster:
         return lines[1] if len(lines) > 1 else ""
 
     def wait_mode(self, mode: str, timeout_s: float) -> None:
-        """Until this mode runs, and is the one that the resource asks for."""
+        """Wait until this mode is running and matches the resource's spec."""
 
         def missing() -> str:
             raw = self.raw()
@@ -236,7 +236,7 @@ class Cluster:
 
 
 def client_pod(namespace: str, cluster: str, tag: str) -> dict[str, Any]:
-    """A pod of a user's own, with the client's Secret of a cluster."""
+    """A user's pod that mounts a cluster's client Secret."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",

@@ -43,14 +43,14 @@ def note(what: str, written: Written | None = None, besides: str = "") -> None:
 
 
 def _before(page: str) -> dict[str, Row]:
-    """The rows of the page as it is."""
+    """The rows that are currently on the page."""
     body = between(page, _NAME).strip().splitlines()[2:]
     cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in body]
     return {row[0]: Row(*row) for row in cells if len(row) == 5}
 
 
 def render(page: str, rows: dict[str, Row]) -> str:
-    """The page with these rows, and those of before that are not among them."""
+    """The page with these rows merged into its existing rows."""
     rows = _before(page) | rows
     return rewritten(page, _NAME, _HEAD + "\n".join(rows[what].line() for what in sorted(rows)))
 
@@ -61,6 +61,6 @@ def write() -> None:
 
 
 def finish() -> None:
-    """Write the page, where that was asked for."""
+    """Write the page if that was requested."""
     if _rows and os.environ.get("DWCP_RELIABILITY") == "write":
         write()

@@ -48,11 +48,11 @@ GOOD: dict[str, list[Any]] = {
         {"backup": {"claim": "backups", "file": "demo.dwcpbackup", "genesisHash": "0" * 64}},
     ],
 }
-"""Values that hold, of fields for which the schema alone seldom finds one."""
+"""Valid values for fields where generating from the schema rarely finds one."""
 
 
 def values(schema: Schema, name: str = "") -> st.SearchStrategy[Any]:
-    """Mostly what holds or what the schema allows; now and then anything."""
+    """Mostly valid or schema-conforming values, and occasionally arbitrary ones."""
     good = st.sampled_from(GOOD[name]) if name in GOOD else allowed(schema)
     return st.one_of(*[good] * 10, allowed(schema), scalars)
 
@@ -80,7 +80,7 @@ def allowed(schema: Schema) -> st.SearchStrategy[Any]:
 
 
 def objects(schema: Schema, fields_max: int = 3) -> st.SearchStrategy[dict[str, Any]]:
-    """The fields that are required and a few of the others."""
+    """Objects with the required fields and a few optional ones."""
     if "properties" not in schema:
         key = st.sampled_from(["cpu", "memory", "disk"])
         return st.dictionaries(key, values(schema["additionalProperties"]), max_size=2)

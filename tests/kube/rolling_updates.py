@@ -23,7 +23,7 @@ UPDATE_S_MAX: Final = 600.0
 
 @dataclass(frozen=True)
 class Rolled:
-    """What some updates cost. `crashes` describes each member that ended with a fault."""
+    """The cost of a series of updates. `crashes` describes each member that exited with a fault."""
 
     updates: int
     seconds: float
@@ -45,12 +45,12 @@ class Rolled:
 
     @property
     def cost(self) -> str:
-        """Updates, time and crashes in a few words."""
+        """A short summary of updates, time and crashes."""
         return f"{self.updates} updates in {self.seconds:.0f} s, {len(self.crashes)} crashes"
 
 
 def start(sandbox: Sandbox, namespace: str, tag: str, **spec: object) -> Cluster:
-    """A cluster of seven with a client's pod."""
+    """Start a cluster of seven members and a client pod."""
     resource = {
         "apiVersion": "dwcp.dev/v1alpha1",
         "kind": "DWCPCluster",
@@ -65,12 +65,12 @@ def start(sandbox: Sandbox, namespace: str, tag: str, **spec: object) -> Cluster
 
 
 def _resources(number: int) -> dict[str, object]:
-    """Another memory limit for each update."""
+    """A different memory limit for each update."""
     return {"requests": {"memory": "128Mi"}, "limits": {"memory": f"{1024 + number % 64}Mi"}}
 
 
 def roll(cluster: Cluster, watch: ExitWatch, updates: int) -> Rolled:
-    """Change the memory limit `updates` times, each time until all members run with it."""
+    """Change the memory limit `updates` times, waiting each time until all members use it."""
     watch.unplanned()
     began = time.monotonic()
     with Load(cluster) as load:

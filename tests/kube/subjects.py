@@ -1,4 +1,4 @@
-"""Clusters that the builders' and actions' tests are about."""
+"""Sample clusters for the tests of builders and actions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups onto a volume, on demand and on schedule, and a cluster that begins from one."""
+"""On-demand and scheduled backups to a volume, and restoring a cluster from one."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_backup_under_load_begins_another_cluster(
 
 
 def served(cluster: Cluster) -> str:
-    """The Pod that serves the backup goes when all have taken it."""
+    """Wait condition: the Pod that serves the backup is gone after all members have restored it."""
     selector = f"--selector=dwcp.dev/restore={cluster.name}"
     return ", ".join(
         p["metadata"]["name"] for p in cluster.sandbox.get("pods", selector, cluster.where)["items"]

@@ -1,4 +1,4 @@
-"""cert-manager's API without its controller: the test issues what the operator asks for."""
+"""cert-manager's API without its controller. The test issues the requested certificates."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DEFINITION = "cert-manager.io_certificates.yaml"
 
 @pytest.fixture(scope="module")
 def cert_manager(sandbox: Sandbox) -> Iterator[None]:
-    """Its own definition, from its Go module, which Go's checksum database vouches for."""
+    """Install cert-manager's CRD from its Go module, verified by Go's checksum database."""
     go = binaries.find_go(sandbox.cache)
     said = run([go, "mod", "download", "-json", MODULE], cwd=Path("/"), timeout_s=300)
     definition = Path(json.loads(said)["Dir"]) / "deploy" / "crds" / DEFINITION

@@ -1,4 +1,4 @@
-"""Changes of a cluster that serves: rolled, undone, paused, put to sleep and woken."""
+"""Changes to a running cluster: rolling updates, rollbacks, pausing, hibernating and waking."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SETTLE = "--set=upgrade.settleTime=6s"
 
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
-    """Made, changed and at last removed by its chart."""
+    """A cluster that is installed, upgraded and finally uninstalled with its chart."""
     sandbox.recycle_volumes()
     made = Cluster(sandbox, namespace, "changing")
     sandbox.helm("install", made.name, CHART, made.where, SETTLE)
@@ -51,7 +51,7 @@ def uids(cluster: Cluster) -> dict[str, str]:
 
 
 def story(cluster: Cluster) -> list[tuple[str, str]]:
-    """Reasons and notes of this cluster's Events, in their order."""
+    """The reasons and notes of this cluster's Events, in order."""
     items = cluster.sandbox.get("events.events.k8s.io", cluster.where)["items"]
     mine = [e for e in items if e["regarding"].get("name") == cluster.name]
     return [(e["reason"], e["note"]) for e in sorted(mine, key=lambda e: e["eventTime"] or "")]
@@ -72,7 +72,7 @@ def wait_condition(cluster: Cluster, kind: str, reason: str, timeout_s: float = 
 
 
 def wait_rolled(cluster: Cluster, before: dict[str, str], timeout_s: float = 120) -> bool:
-    """Until all members are other Pods and vote; whether the cluster was Available throughout."""
+    """Wait until all Pods are replaced and vote. Returns whether the cluster stayed Available."""
     available = []
 
     def missing() -> str:
@@ -107,7 +107,7 @@ def test_an_image_is_rolled_under_load_without_losing_a_write(
     events = story(cluster)
     order = rolled(events)
     assert sorted(member for member, _ in order) == sorted(before)
-    # A restarted member may ask for another view, and so move the lead to one that is done.
+    # A restarted member may trigger a view change, which can make an updated member the primary.
     assert not any(member == primary for member, primary in order[:-1]), "the primary is last"
     views = sum(reason == "ViewChanged" for reason, _ in events[mark:])
     reliability.note("image rolled under load", result, f"{took_s:.0f} s, {views} view changes")
@@ -175,7 +175,7 @@ def test_a_growth_that_the_class_refuses_is_told_and_taken_back(cluster: Cluster
 
 
 def evict(cluster: Cluster, member: str) -> None:
-    """What a drain does with each Pod; CommandError when the budget forbids it."""
+    """Evict a Pod, as a drain does. Raises CommandError if the disruption budget forbids it."""
     metadata = {"name": member, "namespace": cluster.namespace}
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
     path = f"/api/v1/namespaces/{cluster.namespace}/pods/{member}/eviction"
@@ -212,7 +212,7 @@ def same(cluster: Cluster, member: str, before: dict[str, str]) -> str:
 
 
 def test_uninstalling_the_chart_keeps_the_volumes(cluster: Cluster, sandbox: Sandbox) -> None:
-    """The last test here: the cluster is gone after it."""
+    """This must be the last test in the module, because it removes the cluster."""
     sandbox.helm("uninstall", cluster.name, cluster.where, "--wait")
     sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
     assert not sandbox.get("dwcpclusters", cluster.where)["items"]

@@ -1,4 +1,4 @@
-"""The charts: clean, valid for the API server, and with rights where they are needed."""
+"""The charts pass linting, are valid for the API server, and grant the required permissions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_helm_finds_nothing_to_say(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("path", sorted(SNAPSHOTS.glob("*.yaml")), ids=lambda p: p.stem)
 def test_templates_render_as_reviewed(sandbox: Sandbox, path: Path, rewrite: bool) -> None:
-    """The first line of a snapshot names the chart and what is set."""
+    """The first line of a snapshot names the chart and the values to set."""
     first = path.read_text().splitlines()[0]
     chart, *values = first.removeprefix("# ").split()
     words = ["template", "trial", CHARTS / chart, "-n=somewhere", *(f"--set={v}" for v in values)]

@@ -47,7 +47,7 @@ def delete(cluster: Cluster) -> None:
 def test_retained_volumes_are_adopted_with_their_data(
     make: Make, sandbox: Sandbox, namespace: str, image: str
 ) -> None:
-    """And three others join them, since the new resource asks for seven."""
+    """Three new members join them, because the new resource asks for seven."""
     first = make("keep")
     first.wait_all_ready()
     first.start_client(image)
@@ -86,7 +86,7 @@ def remaining(sandbox: Sandbox, namespace: str, kept: dict[str, list[str]]) -> d
 def test_a_namesake_that_adopts_nothing_is_empty(
     make: Make, sandbox: Sandbox, namespace: str, image: str
 ) -> None:
-    """Its volumes are new, whatever lies there under the old ones' names."""
+    """The cluster gets new volumes, even though the old volumes still exist."""
     first = make("same")
     first.wait_all_ready()
     first.start_client(image)

@@ -1,4 +1,4 @@
-"""Which ends of a member's container fail a test."""
+"""Which exits of a member's container fail a test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Access from the resource on real Kubernetes: TLS, gateways, and what clients may do."""
+"""The resource's access settings on real Kubernetes: TLS, gateways and client permissions."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def cluster(make: Make, image: str) -> Cluster:
 
 
 def user(cluster: Cluster, key: str, *value: str, kind: str = "known") -> str:
-    """Write if there is a value, and read, in JSON, through the gateways' Service."""
+    """Write the value, if given, and read the key as JSON through the gateways' Service."""
     where = f"guarded-gateway.{cluster.namespace}.svc:2379"
     return cluster.sandbox.kubectl(
         "exec",

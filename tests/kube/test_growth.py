@@ -1,4 +1,4 @@
-"""Volumes that grow while their cluster serves, and volumes that are full."""
+"""Expanding the volumes of a running cluster, and handling full volumes."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
 
 MIB, GROWN_MIB, LARGE_MIB = 320, 400, 480
 LENT_MIB_MAX = 4
-"""XFS lends a growing file room ahead of its end, which the log may use on a disk that is full."""
+"""XFS preallocates space for a growing file, which the log can still use on a full disk."""
 
 
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str, image: str) -> Iterator[Cluster]:
-    """On file systems of their own, each as large as it says."""
+    """A cluster whose volumes are separate file systems of the requested size."""
     disks.add(sandbox, 4, MIB)
     storage = {"size": f"{MIB}Mi", "storageClassName": disks.CLASS_NAME}
     sandbox.apply(
@@ -78,7 +78,7 @@ def test_a_cluster_whose_disks_are_full_grows_out_of_it(cluster: Cluster, sandbo
 
 
 def write_mib(cluster: Cluster, mib: int) -> None:
-    """No more at a time than one argument holds."""
+    """Write data in chunks that fit in one command-line argument."""
     for _ in range(mib * 10):
         cluster.dwcp("put", "during", "x" * 100_000, "--timeout", "3")
 
@@ -115,13 +115,13 @@ def inside(cluster: Cluster, member: str, program: str) -> str:
 
 
 def room(cluster: Cluster, member: str) -> int:
-    """MiB of the file system that holds the member's data."""
+    """The size in MiB of the file system that holds the member's data."""
     program = "import shutil; print(shutil.disk_usage('/data').total >> 20)"
     return int(inside(cluster, member, program))
 
 
 def fill(cluster: Cluster, member: str) -> None:
-    """Leave no byte free beside the member's data."""
+    """Fill the member's data volume completely."""
     program = """
 import contextlib, os
 with open('/data/filler', 'wb') as file:

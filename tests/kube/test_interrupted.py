@@ -1,4 +1,4 @@
-"""Changes of members that are interrupted on the way: they go on, and no write is lost."""
+"""Interrupted membership changes resume, and no write is lost."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
 
 AWAY_S = 25.0
-"""Longer than the operator's lease: it ends, and another takes over."""
+"""Longer than the operator's lease, so the lease expires and another operator takes over."""
 
 PAUSE_MS_MAX = 15_000
-"""Room for a view change or two on a busy machine; more is a bug, and its logs are kept."""
+"""Allows a view change or two on a busy machine. A longer pause is a bug, and its logs are kept."""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,7 @@ def joining(cluster: Cluster, count: int) -> str:
 
 @contextmanager
 def cordoned(sandbox: Sandbox) -> Iterator[None]:
-    """No new Pod finds a node."""
+    """Cordon the nodes, so that no new Pod can be scheduled."""
     names = [node.name for node in sandbox.nodes]
     sandbox.kubectl("cordon", *names)
     try:

@@ -1,4 +1,4 @@
-"""A member that lies on real Kubernetes: it is named and replaced, and nobody is deceived."""
+"""A lying member on real Kubernetes is identified and replaced, and no client is misled."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_primary_that_lies_is_replaced_by_another_member(
     cluster.start_client(image)
     status = cluster.status()
     names = [member["name"] for member in status["members"]]
-    liar = names[(names.index(status["primary"]) + 1) % len(names)]  # who leads next
+    liar = names[(names.index(status["primary"]) + 1) % len(names)]  # the next leader
     corrupt(cluster, liar)
     left = ["deceived-4" if name == liar else name for name in names]
     with Load(cluster) as load:
@@ -47,7 +47,7 @@ def test_a_primary_that_lies_is_replaced_by_another_member(
 
 
 def corrupt(cluster: Cluster, member: str) -> None:
-    """Put a program that lies in the member's place, while the operator does not look."""
+    """Replace the member with a program that lies, without the operator noticing."""
     annotate = ("annotate", f"dwcpcluster/{cluster.name}", cluster.where, "--overwrite")
     cluster.sandbox.kubectl(*annotate, "dwcp.dev/paused=true")
     cluster.sandbox.wait_until(lambda: is_paused(cluster), 30)
@@ -60,7 +60,7 @@ def corrupt(cluster: Cluster, member: str) -> None:
 
 
 def lying(pod: dict[str, Any]) -> dict[str, Any]:
-    """The same Pod, whose replica tells others one thing and clients another."""
+    """The same Pod, with a replica that tells members one thing and clients another."""
     kept = ("name", "namespace", "labels", "annotations", "ownerReferences")
     metadata = {name: pod["metadata"][name] for name in kept}
     (container,) = pod["spec"]["containers"]

@@ -1,4 +1,4 @@
-"""Members that come and go on real Kubernetes: scaled and replaced while a client writes."""
+"""Scaling and replacing members on real Kubernetes while a client writes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def scale(cluster: Cluster, replicas: int) -> None:
 
 
 def wait_members(cluster: Cluster, names: list[str], timeout_s: float) -> float:
-    """Until exactly these are members, run, and vote; seconds that it took."""
+    """Wait until exactly these members run and vote. Returns the elapsed seconds."""
     began = time.monotonic()
 
     def missing() -> str:
@@ -87,7 +87,7 @@ def test_a_lost_member_is_replaced_under_another_name(cluster: Cluster, sandbox:
 
 
 def keys(cluster: Cluster) -> set[bytes]:
-    """The members' identity keys, by the newest record that clients are given."""
+    """The members' identity keys, from the newest record that is published to clients."""
     secret = cluster.sandbox.get("secret", f"{cluster.name}-client", cluster.where)
     newest = read_records(data_of(secret)[EPOCHS])[-1].record
     return {member.identity for member in newest.members}
@@ -120,7 +120,7 @@ def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandb
 def test_a_cluster_with_other_members_and_keys_than_at_first_is_adopted(
     cluster: Cluster, make: Make, sandbox: Sandbox, image: str
 ) -> None:
-    """The last test here: its epochs are found on its volumes."""
+    """This must be the last test in the module. The cluster's epochs are read from its volumes."""
     cluster.put("before", "it was deleted")
     status = cluster.status()
     names, cluster_id = status["membership"]["names"], status["clusterId"]

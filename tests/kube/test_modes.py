@@ -1,4 +1,4 @@
-"""`mode: Auto` with its defaults follows the distance between pods, while a pod writes."""
+"""`mode: Auto` with default settings adapts to the latency between pods while a pod writes."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ NODES = 4
 
 @pytest.fixture(scope="module")
 def wide(sandbox: Sandbox) -> Sandbox:
-    """A node for each member; nodes that were added stay until the sandbox is taken down."""
+    """One node per member. Added nodes stay until the sandbox is removed."""
     _, archive = product.build(sandbox)
     bring_up.up(sandbox, max(NODES, len(sandbox.nodes)), product.VOLUMES, [archive])
     return sandbox
@@ -50,7 +50,7 @@ def test_a_member_whose_node_is_gone_is_replaced(wide: Sandbox, make: Make, imag
 
 
 def busy(sandbox: Sandbox, cluster: Cluster) -> set[str]:
-    """Nodes on which the operator and the client run: they are not what this is about."""
+    """The nodes that run the operator and the client, which this test leaves alone."""
     system = sandbox.get("pods", f"--namespace={SYSTEM}")["items"]
     client = sandbox.get("pod", f"{cluster.name}-app", cluster.where)
     dns = sandbox.get("pods", "--namespace=kube-system")["items"]

@@ -89,7 +89,7 @@ def test_killed_while_a_cluster_is_made_it_makes_one(
 ) -> None:
     cluster = make("born")
     for pause_s in (0.4, 0.9, 1.3, 0.7):
-        time.sleep(pause_s)  # the moments at which it is killed: any will do
+        time.sleep(pause_s)  # the exact timing of the kills doesn't matter
         for process in victims.operators():
             process.kill()
         sandbox.wait_until(lambda: "" if victims.operators() else "an operator", 90)
@@ -130,7 +130,7 @@ def test_of_two_operators_one_acts_and_the_other_takes_over(
 def test_a_leader_that_was_frozen_ends_without_acting(
     sandbox: Sandbox, cluster: Cluster, two_operators: None
 ) -> None:
-    """Its lease runs out while it sleeps: another takes over, and it must not wake up acting."""
+    """Its lease expires while it is frozen and another takes over. It must not act on resuming."""
     sandbox.wait_until(lambda: "" if holder(sandbox) else "a leader", 30)
     first = holder(sandbox)
     frozen = next(p for p in victims.operators() if p.environ().get("DWCP_IDENTITY") == first)

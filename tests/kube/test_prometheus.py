@@ -1,4 +1,4 @@
-"""Alert rules and the dashboard, judged by the real Prometheus. Needs root to install it."""
+"""Checks alert rules and the dashboard with a real Prometheus. Needs root to install it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RAISED_BY = {
     "DWCPDiskFull": {"dwcp_disk_full": "0 0 1 0"},
     "DWCPViewChanges": {"dwcp_view_changes_total": "+1 +1 +1 +1"},
 }
-"""For each alert, what the four members show all the time; +1 grows by one each minute."""
+"""For each alert, the series of the four members. +1 means an increase of one per minute."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -116,7 +116,7 @@ def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) 
 
 @pytest.fixture
 def server(cluster: Local, tmp_path: Path) -> Iterator[str]:  # noqa: F811
-    """A Prometheus that scrapes a cluster of local processes; its address."""
+    """Run a Prometheus that scrapes a local cluster, and yield its address."""
     cluster.ok("up", "-f", str(MANIFEST), "--detach")
     targets = [
         {

@@ -1,4 +1,4 @@
-"""The main job: apply, available, write, read; a killed process, a deleted pod, the story told."""
+"""The main workflow: apply, wait, write, read, kill a process, delete a pod, check the Events."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_a_deleted_pod_comes_back_on_its_volume_and_catches_up(cluster: Cluster)
 
 
 def test_a_pod_made_later_has_no_token_and_the_served_token_is_gone(cluster: Cluster) -> None:
-    """One pod was deleted by the test before."""
+    """The previous test deleted one pod."""
     without = [
         name
         for name, pod in cluster.pods().items()
@@ -184,7 +184,7 @@ def test_the_console_allows_what_kubernetes_allows(
     axe: Callable[[Page], None],
     picture: Callable[[Page, str], None],
 ) -> None:
-    """A user gets one right after the other, and loses them again."""
+    """A user is granted permissions one at a time, and then loses them."""
     sandbox, name = cluster.sandbox, f"{cluster.namespace}/{cluster.name}"
 
     def wait_for(status: int, path: str, body: object = None) -> None:

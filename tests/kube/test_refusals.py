@@ -67,7 +67,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
     patch = ("patch", "dwcpcluster", "fixed", "--type=merge", "--patch")
     assert "is not 3f+1: use 7 or 10" in refuse(*patch, '{"spec":{"replicas":8}}')
     assert "part of the cluster's genesis" in refuse(*patch, '{"spec":{"fastReads":true}}')
-    # Removing the field first is no way around it.
+    # Removing the field first does not bypass the rule.
     assert "genesis" in refuse(
         "patch",
         "dwcpcluster",
@@ -82,7 +82,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
 
 
 def generated(count: int) -> list[dict[str, Any]]:
-    """Resources as tests/operator/test_generated.py plans them, each under a name of its own."""
+    """Resources like those in tests/operator/test_generated.py, each with a unique name."""
     made: list[dict[str, Any]] = []
 
     @settings(max_examples=count, phases=[Phase.generate], suppress_health_check=list(HealthCheck))

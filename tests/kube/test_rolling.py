@@ -1,4 +1,4 @@
-"""Rolling updates of seven members under load: nobody crashes, nothing is lost, writes go on."""
+"""Rolling updates of seven members under load: no crashes, no lost writes, and no outage."""
 
 from __future__ import annotations
 

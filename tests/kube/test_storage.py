@@ -1,4 +1,4 @@
-"""Another StorageClass: members are replaced one after the other by members on its volumes."""
+"""Changing the StorageClass replaces the members one at a time, with volumes of the new class."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
 
 OTHER = "sandbox-other"
 NUMBERS = (81, 83, 85, 87)
-"""Odd ones are for one Pod; the sandbox's own volumes have lower numbers."""
+"""Odd-numbered volumes are for a single Pod. The sandbox's own volumes have lower numbers."""
 
 
 def test_another_storage_class_replaces_every_member_under_load(

@@ -1,4 +1,4 @@
-"""`dwcp torture --kube`: members killed, frozen and restarted with the rights of a user."""
+"""`dwcp torture --kube` kills, freezes and restarts members with a normal user's permissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three members that trust each other, and clients that come, change and go, on real Kubernetes."""
+"""Three members under Crash trust on real Kubernetes. Clients are added, rekeyed and removed."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def patch(cluster: Cluster, **spec: Any) -> None:
 
 
 def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
-    """Until an epoch has such clients and the operator is done; their keys by name."""
+    """Wait until an epoch has matching clients and the operator is done. Returns keys by name."""
     found: Keys = {}
 
     def missing() -> str:
@@ -86,7 +86,7 @@ def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
         found.update(named(read_records(records)[-1].record) if records else {})
         if not found or not are_so(found):
             return f"an epoch with such clients, not {sorted(found)}"
-        # the first client's Secret shows the epoch before or after those of the others
+        # the first client's Secret may show the epoch before or after the other Secrets do
         made = cluster.sandbox.get("secrets", cluster.where)["items"]
         names = {s["metadata"]["name"] for s in made}
         web = f"{cluster.name}-client-web"

@@ -1,4 +1,4 @@
-"""The commands of the tutorial for Kubernetes do what it says."""
+"""The commands in the Kubernetes tutorial work as described."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes in pods, found from the host by what they run, and killed by identity."""
+"""Finds processes in pods from the host by their command line, and kills exactly those."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import psutil
 
 
 def _find(*words: str) -> list[psutil.Process]:
-    """Contained processes whose command line has these words, one after the other.
+    """Container processes whose command line contains these consecutive words.
 
-    A cluster of local processes may run beside the sandbox, under the same names.
+    A local cluster with the same names may be running next to the sandbox.
     """
     found = []
     for process in psutil.process_iter():
@@ -27,7 +27,7 @@ def _find(*words: str) -> list[psutil.Process]:
 
 
 def _files_of(pid: int) -> str:
-    """The mount namespace: a container has one of its own."""
+    """The process's mount namespace. Each container has its own."""
     return str(Path(f"/proc/{pid}/ns/mnt").readlink())
 
 
@@ -44,7 +44,7 @@ def operators() -> list[psutil.Process]:
 
 
 def in_pod(uid: str, *words: str) -> psutil.Process:
-    """The process with these words in the Pod of this UID: its control group bears that."""
+    """The process with these words in the Pod with this UID, which appears in its cgroup name."""
     (only,) = (p for p in _find(*words) if uid in Path(f"/proc/{p.pid}/cgroup").read_text())
     return only
 

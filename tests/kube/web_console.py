@@ -43,7 +43,7 @@ def installed(cluster: Cluster, image: str) -> Iterator[str]:
 
 @contextmanager
 def _forwarded(cluster: Cluster, address: str) -> Iterator[int]:
-    """A local port that leads into the sandbox's network."""
+    """Forward a local port into the sandbox's network."""
 
     class Forward(socketserver.BaseRequestHandler):
         def handle(self) -> None:

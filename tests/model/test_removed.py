@@ -1,4 +1,4 @@
-"""The full rules hold within small bounds, and each rule that is removed breaks something."""
+"""The full rule set is safe within small bounds, and removing any rule causes a violation."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def test_a_missing_rule_breaks_something(rule: str) -> None:
 
 
 def test_a_rule_that_saves_the_day_does_not_break_it() -> None:
-    """Own votes are unchecked in one row: that alone must be harmless there."""
+    """One row also skips the check of a member's own votes. That alone must cause no violation."""
     for row in REMOVED.values():
         if row.with_it:
             assert search(row.model(row.with_it), 2_000).violation is None
 
 
 def test_the_rules_in_the_table_are_those_in_the_code() -> None:
-    """A name that is spelled differently in a rule would switch off nothing."""
+    """A misspelled rule name would not disable anything."""
     texts = [path.read_text() for path in SOURCES.glob("*.py") if path.stem != "removed"]
     used = set(re.findall(r'"([a-z]+(?:-[a-z]+)+)"', "\n".join(texts)))
     named = set(REMOVED).union(*(row.with_it for row in REMOVED.values()))

@@ -1,4 +1,4 @@
-"""docs/design/operators-compared.md names tests: each of them exists."""
+"""Every test named in docs/design/operators-compared.md exists."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KNOWN = {
     "Strimzi": {1001, 2791, 12649},
     "dask-kubernetes": {620, 975},
 }
-"""Issues in which users of other operators complain: each stands in the table."""
+"""Issues reported by users of other operators. Each must appear in the table."""
 
 
 def complaints() -> list[str]:

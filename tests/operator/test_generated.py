@@ -1,7 +1,7 @@
-"""Generated resources: each is refused with a sentence, or planned to a running cluster.
+"""Each generated resource is either refused with a clear error or planned to a running cluster.
 
-Repeat a failure with the line that hypothesis prints. kube/test_refusals.py asks the real API
-server about such resources too.
+To reproduce a failure, use the line that hypothesis prints. kube/test_refusals.py also sends such
+resources to the real API server.
 """
 
 from __future__ import annotations
@@ -234,7 +234,7 @@ def test_every_resource_is_refused_with_a_sentence_or_made(tell: Callable[[str],
 
 
 def test_the_world_above_knows_every_step_that_a_running_cluster_can_meet() -> None:
-    """So that a new kind of step is not left out here by mistake."""
+    """Ensures that a new kind of step is not left out of the model by mistake."""
     known = {
         EnsureKeys,
         CreateVolume,

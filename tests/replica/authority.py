@@ -1,4 +1,4 @@
-"""An authority of a test's own, and certificates that it vouches for."""
+"""A certificate authority for tests, and the certificates that it issues."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dwcp.certificates import TlsFiles
 
 
 class Authority:
-    """A user's own authority, as cert-manager has one."""
+    """A user's own CA, like the one that cert-manager uses."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

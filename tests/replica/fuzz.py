@@ -1,4 +1,4 @@
-"""Mutates many frames of every kind, and writes the results into a page.
+"""Mutates many frames of every kind, and writes the results to a documentation page.
 
 PYTHONPATH=tests python -m replica.fuzz --frames 100000 --write docs/design/assurance.md
 """

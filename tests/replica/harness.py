@@ -1,8 +1,8 @@
 """Real replicas on loopback, with a harness that acts as their operator and client.
 
-`Operator` goes the way of the real one: it collects identities, makes the genesis, has it signed
-and hands it out complete. `Processes` starts each replica as a process of its own; `Tasks` runs
-them in the test's event loop.
+`Operator` follows the real operator's steps: it collects identities, builds the genesis, has it
+signed and distributes the complete version. `Processes` starts each replica in its own process;
+`Tasks` runs them in the test's event loop.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ PATIENT = Parameters(checkpoint_interval=10, request_timeout_ms=20_000)
 
 @dataclass
 class Place:
-    """Where one member lives."""
+    """One member's name, directory and ports."""
 
     name: str
     data: Path
@@ -99,7 +99,7 @@ class Place:
     client_port: int = field(default_factory=free_port)
     peer_port: int = field(default_factory=free_port)
     reach_port: int | None = None
-    """Where the other members reach it, when a proxy stands before its peer port."""
+    """The port that other members dial if a proxy is in front of its peer port."""
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
@@ -163,7 +163,7 @@ class Place:
 
 
 def decode_answer(frame: bytes) -> Answer:
-    """What a replica answered."""
+    """Decode a replica's answer."""
     return _answers.decode(frame)
 
 
@@ -248,7 +248,7 @@ class Http:
 
 
 class Operator:
-    """Makes clusters out of waiting replicas."""
+    """Forms clusters from waiting replicas."""
 
     def __init__(self, http: Http, clients: Sequence[Ed25519Signer] = ()) -> None:
         self.protocol: Protocol = "pbft"
@@ -261,7 +261,7 @@ class Operator:
         self._verifier = Ed25519Verifier()
 
     async def identity(self, place: Place) -> Identity:
-        """A replica's identity, its proof and its MAC checked."""
+        """Fetch a replica's identity, and verify its proof and MAC."""
         code, body, _ = await self._http.call("GET", f"{place.url}/dwcp/v1/identity")
         assert code == 200
         identity = msgspec.json.decode(body, type=Identity)
@@ -371,9 +371,9 @@ class Operator:
         *,
         release: bool = False,
     ) -> bytes:
-        """The admin's order that the present record be followed by one with these members.
+        """The admin's order for a next epoch with these members.
 
-        With `force` the protocol too changes, and is held until an order with `release`.
+        With `force`, the protocol changes too, and stays forced until an order with `release`.
         """
         record = records.current
         unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
@@ -385,7 +385,7 @@ class Operator:
         return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 
     async def next_key(self, place: Place, records: RecordChain, **changed: Any) -> NextKey:
-        """The key that a member makes when the admin asks it to."""
+        """The key that a member generates when the admin asks for one."""
         code, body = await self.ask_key(place, records, **changed)
         assert code == 200, body
         return msgspec.msgpack.decode(body, type=NextKey)
@@ -398,7 +398,7 @@ class Operator:
         by: Ed25519Signer | None = None,
         epoch: int | None = None,
     ) -> tuple[int, bytes]:
-        """What a member says to a request for its next key."""
+        """A member's response to a request for its next key."""
         record = records.current
         scope = scope_of(records.genesis, record)
         if epoch is not None:
@@ -409,9 +409,9 @@ class Operator:
         return code, body
 
     async def post(self, places: Iterable[Place], what: str, order: bytes) -> None:
-        """Bring an order to these replicas, as "orders" or as "learners".
+        """Send an order to these replicas, as "orders" or as "learners".
 
-        The first ones may have carried it out when it reaches the others, which then refuse it.
+        The first ones may execute it before it reaches the others, which then refuse it.
         """
         url = "{}/dwcp/v1/" + what
         calls = [self._http.call("POST", url.format(place.url), order) for place in places]
@@ -421,7 +421,7 @@ class Operator:
 
 
 class RawClient:
-    """Signs envelopes; knows nothing of sending."""
+    """Signs envelopes, but does not send them."""
 
     def __init__(self, genesis: EpochRecord, signer: Ed25519Signer) -> None:
         self.signer = signer
@@ -454,7 +454,7 @@ class RawClient:
         return Query(self.signer.public_key, body, signature)
 
     async def follow(self, http: Http, place: Place) -> int:
-        """Verify the epoch records that one replica shows; the newest epoch."""
+        """Fetch and verify one replica's epoch records. Return the newest epoch."""
         code, body, _ = await http.call("GET", f"{place.url}/dwcp/v1/epochs?from=0")
         assert code == 200
         fault = self.records.extend(msgspec.msgpack.decode(body, type=Records).records)
@@ -472,7 +472,7 @@ class RawClient:
 
     def agreed(self, replies: Sequence[Reply]) -> tuple[Result, ...]:
         """The results, when all replies are signed by distinct members and match."""
-        keys = set()  # not numbers: they differ between epochs
+        keys = set()  # keys, because numbers differ between epochs
         for reply in replies:
             record = self.records.record(reply.epoch)
             assert record is not None, f"epoch {reply.epoch} is not known: follow first"
@@ -486,7 +486,7 @@ class RawClient:
 
 
 class Processes:
-    """Replicas as processes; whatever still runs is killed at the end."""
+    """Replicas as processes. Any that still run at the end are killed."""
 
     def __init__(self, directory: Path, count: int = 4) -> None:
         self.directory = directory
@@ -582,7 +582,7 @@ class Tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 _log.error("%s ended", name, exc_info=error)  # fails the test: tests/conftest.py
             if self.running[name].running is None:
-                self.running[name].stop()  # cancelled as it opens or closes, it would leak a port
+                self.running[name].stop()  # cancelling during start or stop would leak a port
             else:
                 task.cancel()  # faster than a hand-over
         await self.http.session.close()
@@ -598,7 +598,7 @@ class Tasks:
         if not token:
             config = replace(config, token=None)
         replica = ReplicaProcess(config, make_hooks)
-        if place.name in self._tasks:  # a namesake; the first one must be stopped too
+        if place.name in self._tasks:  # same name: the first one must be stopped too
             self._tasks[f"first {place.name}"] = self._tasks[place.name]
             self.running[f"first {place.name}"] = self.running[place.name]
         self.running[place.name] = replica
@@ -613,7 +613,7 @@ class Tasks:
         return place, await self.operator.invite(place, self.genesis, records)
 
     async def stop(self, place: Place) -> int:
-        """Stop one as SIGTERM would; its exit code."""
+        """Stop a replica as SIGTERM would. Return its exit code."""
         self.running[place.name].stop()
         return await self.ended(place)
 
@@ -631,7 +631,7 @@ class Tasks:
         )
 
     async def bootstrap(self, parameters: Parameters = QUICK) -> RawClient:
-        """Make it a cluster; a client with an open session."""
+        """Form a cluster. Return a client with an open session."""
         genesis = self.genesis = await self.operator.bootstrap(self.places, parameters)
         await until(self._is_meshed, what="every member connected to every other")
         client = RawClient(genesis.record, self.client)

@@ -1,4 +1,4 @@
-"""Bytes changed at random, and how the engines and handlers that got them took it."""
+"""Random byte mutations, and a tally of how engines and handlers respond to them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 OUTCOMES = ("undecodable", "refused", "same", "of no consequence", "a request", "a part")
-"""Not a message; refused with a counted reason; means what the original meant; changed nothing;
-what its signer may ask for; a part of it holds, and no more was taken."""
+"""In order: not a message; refused with a counted reason; same meaning as the original; no effect;
+a request that its signer may make; partly valid, and only that part was accepted."""
 
 
 def mutated(frame: bytes, draw: Random) -> bytes:
@@ -40,7 +40,7 @@ def smallest(shape: Any) -> Any:
 
 
 def _plain(info: Any) -> Any:
-    """The same as plain containers and numbers, which `convert` takes."""
+    """The same value as plain containers and numbers, which `convert` accepts."""
     match info:
         case msgspec.inspect.StructType():
             values = [_plain(field.type) for field in info.fields]
@@ -67,13 +67,13 @@ def _plain(info: Any) -> Any:
 
 @dataclass
 class Tally:
-    """How many frames of each kind ended how. `frames` is how many each kind should get."""
+    """Counts the outcomes for each kind of frame. `frames` is the target count per kind."""
 
     frames: int
     counts: dict[str, Counter[str]] = field(default_factory=dict)
 
     def room(self, kind: str) -> int:
-        """How many frames of a kind are still wanted."""
+        """How many more frames of a kind are needed."""
         return self.frames - self.counts.get(kind, Counter()).total()
 
     def note(self, kind: str, outcome: str) -> None:
@@ -88,9 +88,9 @@ class Tally:
 
 @dataclass
 class Target:
-    """Something that takes bytes from strangers: genuine frames, and how it takes a changed one.
+    """A parser of untrusted bytes: genuine frames, and a function that handles a mutated one.
 
-    `take` asserts that nothing has changed, and says how the frame was taken.
+    `take` asserts that nothing has changed, and returns the outcome.
     """
 
     kind: str
@@ -98,7 +98,7 @@ class Target:
     take: Callable[[bytes], str]
 
     def disturb(self, tally: Tally, draw: Random) -> None:
-        """As many mutated frames as the tally wants."""
+        """Send as many mutated frames as the tally still needs."""
         for turn in range(tally.room(self.kind)):
             frame = self.genuine[turn % len(self.genuine)]
             changed = mutated(frame, draw)

@@ -11,8 +11,8 @@ from typing import Final
 
 FIRST: Final = 12_000
 LAST: Final = 32_000
-"""Below the range from which the kernel takes ports for outgoing connections, so that none of
-those takes a port between its choice and its use."""
+"""Below the kernel's ephemeral port range, so that no outgoing connection takes a port between
+choosing it and binding it."""
 WORKERS: Final = 10
 SHARE: Final = (LAST - FIRST) // WORKERS
 
@@ -20,10 +20,10 @@ _next = itertools.count(secrets.randbelow(SHARE))
 
 
 def free_port() -> int:
-    """A port on which nothing listens just now, and that was not given out lately.
+    """A port that is free right now and was not handed out recently.
 
-    A test chooses all its ports before the first is bound: chosen at random, two of them were the
-    same now and then. Test processes that run side by side have shares of their own.
+    A test chooses all its ports before it binds the first, so random ports sometimes collided. Test
+    processes that run in parallel each have their own range.
     """
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
     while True:

@@ -14,7 +14,7 @@ CHUNK_BYTES = 65_536
 
 
 class Distance:
-    """How far everything is apart, as of now: one-way seconds, and bytes per second."""
+    """The current link properties: one-way delay in seconds, and bytes per second."""
 
     def __init__(self, one_way_s: float = 0.0, bytes_per_s: float | None = None) -> None:
         self.one_way_s = one_way_s
@@ -22,7 +22,7 @@ class Distance:
 
 
 class Proxies:
-    """One proxy before the peer port of each place; all share one distance, but for `own` ones.
+    """A proxy in front of each member's peer port. All share one distance, except those in `own`.
 
     A member with its own delay gets all messages later. The delay applies in one direction.
     """

@@ -1,10 +1,10 @@
-"""Sequences of messages from one liar to honest engines, in as many simulated runs as fit.
+"""Message sequences from one liar to honest engines, in as many simulated runs as time allows.
 
 PYTHONPATH=tests python -m replica.sequences --seconds 600
 
-The liar holds its own key and all that it has ever seen (sim/improvise.py). No honest engine may
+The liar has its own key and every message it has seen (sim/improvise.py). No honest engine may
 raise, halt, convict an honest member or stop making progress. Each failure comes with the command
-that repeats it.
+that reproduces it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def scenario_of(seed: int) -> Scenario:
 
 
 def replay(seed: int) -> str:
-    """The command that repeats a run."""
+    """The command that reproduces a run."""
     return f"PYTHONPATH=tests python -m replica.sequences --seed {seed}"
 
 
@@ -55,7 +55,7 @@ def failures(seeds: Iterator[int]) -> Iterator[tuple[int, str]]:
 
 
 def counted(first: int, seconds: float, lived: list[int]) -> Iterator[int]:
-    """Seeds from `first` on until the time is over."""
+    """Seeds from `first` onward, until time is up."""
     until_s = time.monotonic() + seconds
     while time.monotonic() < until_s:
         lived.append(first + len(lived))
@@ -67,7 +67,7 @@ def counted(first: int, seconds: float, lived: list[int]) -> Iterator[int]:
 @click.option("--first", type=int, help="The first seed (default: a new one).")
 @click.option("--seed", type=int, help="Live only this one, and let its error through.")
 def main(seconds: float, first: int | None, seed: int | None) -> None:
-    """Let liars improvise; print each run that broke a promise."""
+    """Let liars improvise, and print each run that violated an invariant."""
     if seed is not None:
         from dwcp_replica.sim.run import Simulation
 

@@ -1,7 +1,7 @@
 """Code outside the engine that parses untrusted bytes, each with valid sample frames.
 
-Replicas take envelopes, hellos and the genesis; clients take answers; the operator takes what
-members show. A frame that was changed must be refused, counted, and change nothing.
+Replicas parse envelopes, hellos and the genesis. Clients parse answers. The operator parses
+members' responses. A mutated frame must be refused and counted, and must change nothing.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ TOKEN = b"one-time token"
 
 
 def targets(path: Path) -> list[Target]:
-    """All of them; `path` is an empty directory. Needs a running event loop."""
+    """All fuzz targets. `path` is an empty directory. Needs a running event loop."""
     return [
         *client_side(path / "m-0"),
         batches(),
@@ -204,7 +204,7 @@ TXN = TxnRequest(
 
 
 class Watching:
-    """A client may ask for what it likes: two stores see the same."""
+    """A client may send any watch request. Two stores must return the same events."""
 
     def __init__(self) -> None:
         self._stores = [KeyStore(MemoryRecords()), KeyStore(MemoryRecords())]
@@ -223,7 +223,7 @@ class Watching:
 
 
 class SignedQuestions:
-    """The same for reads beside the log: they change nothing, and two stores agree."""
+    """The same for reads that bypass the log: they change nothing, and two stores agree."""
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis
@@ -241,7 +241,7 @@ class SignedQuestions:
 
 
 def batches() -> Target:
-    """A primary that signs a batch which it has garbled."""
+    """A primary that signs a corrupted batch."""
     talk = Conversation()
     envelopes = tuple(talk.envelope(key, "value") for key in "abc")
     genuine = encode(Batch(1_700_000_001_000, envelopes))
@@ -255,7 +255,7 @@ def batches() -> Target:
         entry = Entry(msgspec.structs.replace(header, sig=sig), body)
         ready = engine.step(Received(0, PrePrepare(entry)))
         reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
-        if not reasons:  # it holds after all: only its time or what is skipped was changed
+        if not reasons:  # still valid: only its timestamp or skipped fields were changed
             assert decoder_of(Batch)(body).envelopes == envelopes
             talk.replicas[1] = talk._engine(1)
             talk._act(1, talk_tick(talk))
@@ -278,7 +278,7 @@ def talk_tick(talk: Conversation) -> Any:
 
 @dataclass
 class Service:
-    """What check_hello asks of a running replica."""
+    """The part of a running replica that check_hello needs."""
 
     genesis: EpochRecord
     verifier: Ed25519Verifier
@@ -333,7 +333,7 @@ def greetings() -> list[Target]:
 
 
 def greeted(genesis: EpochRecord, greeting: ServerHello) -> str:
-    """A client answers any nonce: its signature over it opens no other connection."""
+    """A client answers any nonce, since that signature is useless on other connections."""
     client_hello(genesis.hash(), MEMBERS.client, greeting)
     return "of no consequence"
 
@@ -349,7 +349,7 @@ def undecodable_or(take: Callable[[bytes], str]) -> Callable[[bytes], str]:
 
 
 def reason_of(check: Callable[[], object]) -> str:
-    """Refused with a reason that is counted, or let in, which must not happen."""
+    """Classify the refusal of a mutated hello. Fail if the hello is accepted."""
     try:
         check()
     except (peer_hello.HelloError, connect.HelloError) as refused:
@@ -372,7 +372,7 @@ def answers() -> list[Target]:
 
 
 class Answers:
-    """A client that waits for one answer, and hears only changed ones."""
+    """A client that waits for one answer, and receives only mutated ones."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -417,7 +417,7 @@ class Answers:
         return "refused" if core.refused.total() > before else "of no consequence"
 
     def answered(self) -> bool:
-        """The genuine answers still count."""
+        """True if the client still accepts the genuine answers."""
         core = self.world.core
         for frame, member in self.genuine.items():
             core.received(member, self._decode(frame), self.world.now_ms)
@@ -425,8 +425,8 @@ class Answers:
 
 
 def proven_answers() -> Target:
-    """A client under Crash trust, to which one reply with its proof is enough: what it believes
-    is what the cluster has executed, whatever was changed around it."""
+    """A client under Crash trust, which needs only one reply with a proof. Whatever is mutated, it
+    must accept only what the cluster has executed."""
     cluster = Cluster()
     truth = content_of(cluster.reply())
 
@@ -458,7 +458,7 @@ def proves_no_more(changed: Committed, genuine: Committed) -> bool:
 
 
 class QueryAnswers:
-    """A client that waits for the answer to a query, and hears only changed ones."""
+    """A client that waits for the answer to a query, and receives only mutated ones."""
 
     def __init__(self) -> None:
         self.asking = Asking()
@@ -485,7 +485,7 @@ class QueryAnswers:
 
 
 class WatchAnswers:
-    """A client that watches, and hears only changed pages."""
+    """A watching client that receives only mutated pages."""
 
     def __init__(self) -> None:
         members = MEMBERS
@@ -505,7 +505,7 @@ class WatchAnswers:
 
     def judge(self, message: object) -> str:
         if not isinstance(message, Page):
-            return "of no consequence"  # the session takes it
+            return "of no consequence"  # the session handles it
         if encode(message) in self.genuine:
             return "same"
         before = self._core.refused.total()
@@ -555,7 +555,7 @@ def bootstrap(path: Path) -> list[Target]:
     return [Target("SignedGenesis", frames, taken_or_not(decoder_of(SignedGenesis), offered))]
 
 
-# --- what members show to the operator ---------------------------------------------------------
+# --- members' responses, at the operator -------------------------------------------------------
 
 
 class Canned(Probe):
@@ -575,7 +575,7 @@ class Canned(Probe):
 
 
 def at_once(work: Coroutine[Any, Any, Any]) -> Any:
-    """The result of a coroutine that waits for nothing."""
+    """The result of a coroutine that never suspends."""
     try:
         work.send(None)
     except StopIteration as end:
@@ -605,7 +605,7 @@ def shown_to_the_operator() -> list[Target]:
 
     def reported(body: bytes) -> str:
         at_once(Canned(body, sign).report(genesis, "now"))
-        return "of no consequence"  # one member's claim, signed: it may say what it likes
+        return "of no consequence"  # a member may sign any claim about itself
 
     def forged(signature: bytes) -> str:
         said = signature.decode("utf-8", "surrogateescape")
@@ -664,7 +664,7 @@ STATUS = StatusView(
 
 
 def refused_or(take: Callable[[bytes], str]) -> Callable[[bytes], str]:
-    """The operator refuses with a sentence, and with nothing else."""
+    """Wrap `take`: the operator may refuse with a ProbeError, but must raise nothing else."""
 
     def taken(frame: bytes) -> str:
         try:

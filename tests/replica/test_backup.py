@@ -1,4 +1,4 @@
-"""A backup of running replicas: taken, checked, damaged in every way, and begun from."""
+"""Backups of running replicas: taking, verifying, corrupting and restoring them."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def test_what_a_backup_does_not_prove_is_refused(
 
 
 def test_every_bit_counts(taken: VerifiedBackup) -> None:
-    """A flipped bit anywhere is found, or changes nothing of what is proved."""
+    """A flipped bit anywhere is either detected or does not affect the verified content."""
     data = taken[1]
     for at in range(0, len(data), max(1, len(data) // 60)):
         other = bytearray(data)

@@ -21,13 +21,13 @@ from replica.wait import in_loop
 pytestmark = pytest.mark.processes
 
 BUSY_S = 5.0
-"""For so long the members must keep their leader."""
+"""How long the members must keep their leader."""
 PAUSE_S_MAX = 5.0
 
 
 @contextmanager
 def busy_processors() -> Iterator[None]:
-    """Give every processor something else to do."""
+    """Keep every CPU busy."""
     loops = [
         subprocess.Popen([sys.executable, "-c", "while True: pass"])
         for _ in range(os.cpu_count() or 1)

@@ -1,4 +1,4 @@
-"""Mutated frames about documents, at a member and at a client: nothing is believed."""
+"""Mutated document frames, sent to a member and to a client. Neither may trust them."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ FROM_REPLICAS = {
 
 
 class Deaf:
-    """A client's connection that takes whatever is said."""
+    """A stub client connection that accepts everything."""
 
     def __init__(self) -> None:
         self.receipts: list[Receipt] = []
@@ -151,7 +151,7 @@ async def test_a_member_that_hears_mutated_frames_of_clients(tmp_path: Path, kin
 @pytest.mark.parametrize("kind", sorted(FROM_REPLICAS))
 @in_loop
 async def test_a_client_that_hears_mutated_frames_of_members(kind: str) -> None:
-    """One member's frames make no edit safe, and no document that nobody has written."""
+    """One member's frames cannot mark an edit as safe, or create content that nobody wrote."""
     client = Client.connect(MEMBERS.genesis, MEMBERS.client)
     documents = Documents(client._hooks(), None, None)
     doc = Doc(documents, "notes")
@@ -191,7 +191,7 @@ async def test_a_member_cannot_claim_signatures_without_end(
             for _ in range(10):
                 member.receive(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
             await until(lambda: not member.budget.bytes, what="an empty queue")
-        monkeypatch.undo()  # or sending would be over its share, too
+        monkeypatch.undo()  # otherwise sending would exceed its share too
         answers = []
         for peer in (1, 2):
             frames = iter(partial(member.say, peer), None)
@@ -239,7 +239,7 @@ async def test_a_member_cannot_download_without_end(
 async def test_a_member_cannot_have_false_operations_checked_without_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one false operation uses up the share
+    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one forged operation uses up the share
     monkeypatch.setattr(throttle, "SHARE", 1e-9)
     replace = msgspec.structs.replace
     forged = replace(FULL, operations=(replace(OPERATIONS[0], sig=bytes(64)),))

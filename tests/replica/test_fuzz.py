@@ -1,4 +1,4 @@
-"""Mutated frames of every kind that strangers send: no crash, no state change, each one counted."""
+"""Mutated frames from untrusted peers: no crash, no state change, and each one is counted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from replica.wait import in_loop
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 NEVER_REFUSED = {"Challenge", "ServerHello", "EnvelopeBody", "QueryBody", "Pull"}
-"""A nonce is answered whatever it is; what a client signs is its own."""
+"""Any nonce is answered, and a client may sign any request."""
 
 
 @in_loop
@@ -55,11 +55,11 @@ DEEP = [
     b"\x81\xa3zzz" + b"\x91" * 100_000 + b"\xc0",
     b'{"zzz":' + b"[" * 100_000 + b"]" * 100_000 + b"}",
 ]
-"""Nested deeper than a decoder that recurses can go, also where a field is skipped."""
+"""Nested too deeply for a recursive decoder, including inside skipped fields."""
 
 
 def decoders() -> dict[str, Callable[[bytes], Any]]:
-    """Every decoder that a module keeps, by its name."""
+    """Every module-level decoder, by name."""
     made_by = decoder_of(int).__qualname__
     found = {}
     for package in (dwcp, dwcp_replica, dwcp_operator):

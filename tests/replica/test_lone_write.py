@@ -1,9 +1,9 @@
-"""What one write costs four members, counted. Counts don't depend on the machine, times do.
+"""Counts what one write costs four members. Unlike times, counts don't depend on the machine.
 
 Four real replicas run in this event loop, and one client that is connected to all of them writes
-one key after the other. Heartbeats can add to the counts, so the table has what most writes cost.
-After a change that is meant to change the counts, write the table again with
-`pytest tests/replica/test_lone_write.py --rewrite`.
+keys sequentially. Heartbeats can add to the counts, so the table shows what most writes cost. After
+a change that is meant to affect the counts, regenerate the table with `pytest
+tests/replica/test_lone_write.py --rewrite`.
 """
 
 from __future__ import annotations

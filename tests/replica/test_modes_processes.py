@@ -28,8 +28,8 @@ MODES = ModePolicy(
     rtt_low_us=18_000,
 )
 PARAMETERS = Parameters(checkpoint_interval=50, request_timeout_ms=10_000, modes=MODES)
-"""Patient, since a machine that others use too starves processes for seconds: a leader that is
-given up is a fail-over, which has a test of its own."""
+"""Generous timeouts, because a shared machine can starve processes for seconds. Replacing a leader
+would be a failover, which has its own test."""
 SETTLES_S = 60.0
 
 
@@ -38,7 +38,7 @@ async def statuses(http: Http, places: list[Place]) -> list[dict[str, Any]]:
 
 
 async def settled(http: Http, places: list[Place], mode: str) -> dict[str, Any]:
-    """What one of them says as soon as all run this mode."""
+    """Wait until all members run this mode, and return what one of them reports."""
     said: list[dict[str, Any]] = []
 
     async def all_run_it() -> bool:

@@ -1,4 +1,4 @@
-"""A client that repeats itself while the engine stands still fills no memory."""
+"""A client that retries while the engine is stalled cannot fill the replica's memory."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ async def _repeat(path: Path) -> None:
 
 
 def test_a_repeated_envelope_waits_once(tmp_path: Path) -> None:
-    """An envelope that is in flight is never answered Busy, and each repetition is put before the
-    engine again: while the engine waits (disk full, a slow disk), one client's repetitions of a
-    1.5 MiB envelope pile up without any bound.
-    """
+    """Regression test. An envelope in flight is never answered Busy, and each retry used to be
+    queued for the engine again. While the engine waited (for a full or slow disk), one client's
+    retries of a 1.5 MiB envelope piled up without limit."""
     _repeat(tmp_path / "m-0")

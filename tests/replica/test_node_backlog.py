@@ -42,7 +42,7 @@ def running(path: Path) -> RunningReplica:
 
 
 async def taken_in(replica: RunningReplica, sender: int, message: PeerMessage, most: int) -> int:
-    """How many copies are taken before the sender must wait."""
+    """How many copies are accepted before the sender must wait."""
     for count in range(most):
         try:
             async with asyncio.timeout(0.2):
@@ -71,9 +71,9 @@ async def _flood(path: Path) -> None:
 
 
 def test_what_waits_is_bounded_in_bytes(tmp_path: Path) -> None:
-    """The backlog counts messages (8192), not bytes: while the engine waits for its disk, or the
-    gate for its threads, one member's frames of 16 MiB pile up to 128 GiB.
-    """
+    """Regression test. The backlog limited messages (8192), but not bytes. While the engine waited
+    for its disk, or the gate for its threads, one member's 16 MiB frames could pile up to 128
+    GiB."""
     _flood(tmp_path / "m-0")
 
 
@@ -110,7 +110,7 @@ async def _starve(path: Path) -> None:
 
 
 def test_a_flood_delays_nobody_else() -> None:
-    """The engine takes a few events of each member at a time, whatever waits."""
+    """The engine takes a few events from each member in turn, however many are waiting."""
     inbox = Inbox()
     status = Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0)
     for sender, count in ((1, 1000), (2, 3)):
@@ -129,10 +129,9 @@ def test_a_flood_delays_nobody_else() -> None:
 
 
 def test_a_flood_of_false_signatures_is_paid_for_by_its_sender(tmp_path: Path) -> None:
-    """The gate is one queue for all: answers that nobody asked for, with 4096 false signatures each
-    (a tenth of a second of two threads for 0.8 MB), stand before every honest vote and every
-    client's envelope. A liar with 100 Mbit/s keeps the gate full forever.
-    """
+    """Regression test. The gate was one shared queue. Unsolicited answers with 4096 invalid
+    signatures each (0.8 MB, costing two threads 0.1 s) were ahead of every honest vote and client
+    envelope. A liar with 100 Mbit/s could keep the gate full forever."""
     _starve(tmp_path / "m-0")
 
 

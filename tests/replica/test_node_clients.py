@@ -26,7 +26,7 @@ DEADLINE_MS = 10_000
 
 
 async def name_clients(cluster: Tasks, raw: RawClient, clients: Mapping[str, bytes]) -> None:
-    """One more epoch, in which these are the clients."""
+    """Start a new epoch with these clients."""
     order = clients_order(raw.records, clients, cluster.operator.admin)
     epoch = raw.records.current.epoch + 1
     await cluster.operator.post(cluster.places, "orders", msgspec.msgpack.encode(order))
@@ -37,7 +37,7 @@ async def name_clients(cluster: Tasks, raw: RawClient, clients: Mapping[str, byt
 
 
 async def lets_in(http: Http, place: Place, record: EpochRecord) -> None:
-    """Wait until a member goes by this record with its clients: all before it is executed there."""
+    """Wait until a member uses this record's clients, and has executed all entries before it."""
 
     async def does() -> bool:
         status = await http.status(place)
@@ -81,7 +81,7 @@ async def test_a_client_comes_goes_and_its_name_comes_back_with_another_key(tmp_
 
 @in_loop
 async def test_every_way_in_is_closed_to_who_was_revoked(tmp_path: Path) -> None:
-    """An envelope of an open session, and a read beside the log, at each member."""
+    """Each member refuses both an envelope in an open session and a read that bypasses the log."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         http, places = cluster.http, cluster.places
@@ -103,7 +103,7 @@ async def test_every_way_in_is_closed_to_who_was_revoked(tmp_path: Path) -> None
 
 @in_loop
 async def test_a_gateway_knows_the_clients_that_there_are_now(tmp_path: Path) -> None:
-    """Rights that etcdctl grants go to the key that a name has now."""
+    """Permissions granted with etcdctl go to the client's current key."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         web = Ed25519Signer.generate().public_key

@@ -1,6 +1,6 @@
-"""Durable first: what the shell promises about disks that are slow, full or broken.
+"""Persist before sending: the shell's guarantees when a disk is slow, full or broken.
 
-Real replicas in this event loop; only the disk of one of them is made to misbehave.
+Real replicas run in this event loop, and the disk of one of them misbehaves.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def test_nothing_is_sent_before_it_is_durable(
         await until(held.is_set, what="the primary's disk at work")
         core = cluster.running[primary.name].running
         assert core is not None
-        # it goes on stepping: the proposals are made, and wait for the disk
+        # the engine keeps running: it makes proposals, which wait for the disk
         await until(lambda: core.engine.standing.last > before["lastIndex"], what="proposed")
         await cluster.http.status(primary)
         for place in cluster.places[1:]:
@@ -193,7 +193,7 @@ def _other(digest: Callable[[], bytes]) -> Callable[[], bytes]:
 async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_busy: bool
 ) -> None:
-    """Removing them is the work of the disk's thread, and two threads must not use the log."""
+    """The disk thread removes them, and two threads must not use the log at once."""
     monkeypatch.setattr(pace, "QUICK_S_MAX", 60.0)
     monkeypatch.setattr(pace, "STALL_S_MAX", 60.0)
     monkeypatch.setattr(pace, "REMEMBERED", 1)

@@ -1,4 +1,4 @@
-"""The engine's events are published late: what the process does with one is judged by its time."""
+"""Engine events are published late, so the process must consider when each one happened."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def _retire(path: Path) -> None:
 
 
 def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path: Path) -> None:
-    """A quorum held the start of epoch 0 in the same moment in which epoch 1 began."""
+    """A quorum reached the start of epoch 0 at the same moment that epoch 1 began."""
     _retire(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Execution gives way: an entry may be as many expensive reads as fit a batch."""
+"""Execution yields to the event loop, since an entry may be a whole batch of expensive reads."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A member that floods the others at full speed, as four real processes.
+"""One of four real processes floods the others at full speed.
 
-The memory of the others grows by less than 256 MiB, and clients' writes go on. A long run,
+The others' memory grows by less than 256 MiB, and client writes continue. A long run,
 `DWCP_FLOOD_S=60 pytest -s` with this file, also checks that the cluster keeps half its throughput.
-Here the liar takes processor time from the others, while elsewhere it has a machine of its own. So
-the throughput without a flood is measured while an idle loop takes the liar's place.
+Here the liar takes CPU time from the others, whereas in production it has its own machine. So the
+baseline throughput is measured with a busy loop in the liar's place.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LIAR = 3
 
 
 class Load:
-    """Clients that write one value after the other, and the memory of the honest members."""
+    """Clients that write sequentially, and the memory use of the honest members."""
 
     def __init__(self, client: Client, honest: list[psutil.Process]) -> None:
         self.written = 0
@@ -52,7 +52,7 @@ class Load:
         return (self.written - before) / (time.monotonic() - began_s)
 
     async def beside_a_busy_loop(self) -> float:
-        """Writes per second while another process takes as much processor time as it can."""
+        """Writes per second while another process uses as much CPU time as it can."""
         busy = await asyncio.create_subprocess_exec(sys.executable, "-c", "while 1: pass")
         await self.measure(1)
         usual = await self.measure(FLOOD_S)

@@ -1,4 +1,4 @@
-"""The age of edits decides which ones a member may vote to delete, also after a restart."""
+"""The age of edits decides which ones a member may vote to delete, even after a restart."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEPT_S = 640.0
 
 
 def look(ages: Ages, file: DocumentFile, notes: Document, now_s: float) -> int:
-    """As a round of the voter: how many are old, then a mark."""
+    """Do one round of the voter: count the old edits, then record an age mark."""
     old = ages.old(notes, now_s, KEPT_S)
     marks = ages.mark(notes, now_s, KEPT_S)
     if marks is not None:

@@ -1,4 +1,4 @@
-"""Connections that end between a ping and its answer: ordinary in every rolling update."""
+"""Connections that close between a ping and its answer, as happens in every rolling update."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is healthy, and who is suspected: a table."""
+"""A table of the cases in which a member is healthy or suspected."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from replica.wait import in_loop
 
 @in_loop
 async def test_it_sends_its_clients_away_while_it_still_works(tmp_path: Path) -> None:
-    """What it takes after its engine has stopped is lost until the client sends it again."""
+    """A request accepted after the engine has stopped is lost until the client resends it."""
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
         stopping, peer = cluster.places[0], cluster.running["test-1"].running

@@ -1,4 +1,4 @@
-"""Members of running replicas come and go: invited, learning, swapped in, removed."""
+"""Membership changes on running replicas: invitation, learning, swapping in and removal."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def reach(http: Http, places: Sequence[Place], epoch: int) -> None:
 
 
 async def catch_up(http: Http, place: Place, index: int) -> None:
-    """Wait until a learner has executed so much."""
+    """Wait until a learner has executed up to this point."""
 
     async def is_there() -> bool:
         status = await http.status(place)
@@ -146,7 +146,7 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
 
 @in_loop
 async def test_who_asks_for_nothing_learns_of_new_members_when_old_ones_go(tmp_path: Path) -> None:
-    """Otherwise all members that it knows could be replaced one by one, leaving it no contact."""
+    """Otherwise all the members it knows could be replaced one by one, leaving it no contact."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         async with Client.connect(cluster.genesis.record, cluster.client) as idle:
@@ -188,7 +188,7 @@ async def test_four_become_seven_and_four_again(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def counting(client: Client) -> AsyncIterator[list[int]]:
-    """Write 1, 2, 3, ... to the key k, one after the other; the list has the last one written."""
+    """Write 1, 2, 3, ... to the key k in order. The list holds the last value written."""
     written = [0]
 
     async def count() -> None:
@@ -207,7 +207,7 @@ async def counting(client: Client) -> AsyncIterator[list[int]]:
 
 @in_loop
 async def test_a_watch_outlives_its_members_and_protocols(tmp_path: Path) -> None:
-    """Raft and back, then every member replaced: nothing is missed or told twice."""
+    """Switch to Raft and back, then replace every member. No event is missed or duplicated."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         http, places, operator = cluster.http, list(cluster.places), cluster.operator
@@ -252,7 +252,7 @@ async def test_a_watch_outlives_its_members_and_protocols(tmp_path: Path) -> Non
 
 
 def with_key(records: RecordChain, name: str, key: bytes) -> tuple[Member, ...]:
-    """The present members, but for the key of one."""
+    """The current members, with one member's key replaced."""
     return tuple(
         msgspec.structs.replace(m, identity=key) if m.name == name else m
         for m in records.current.members
@@ -260,14 +260,14 @@ def with_key(records: RecordChain, name: str, key: bytes) -> tuple[Member, ...]:
 
 
 def keys_on(place: Place, seed: bytes) -> list[str]:
-    """The files of a volume in which a private key lies."""
+    """The files on a volume that contain a private key."""
     text = seed.hex().encode()
     files = [path for path in place.data.rglob("*") if path.is_file()]
     return sorted(path.name for path in files if text in path.read_bytes())
 
 
 async def rotate(cluster: Tasks, raw: RawClient, place: Place) -> int:
-    """Change the key of a running member; the epoch that begins with it."""
+    """Rotate a running member's key. Return the epoch that starts with the new key."""
     running = cluster.running[place.name].running
     assert running is not None
     await until(lambda: running.record == raw.records.current, what="the epoch is on its disk")
@@ -283,7 +283,7 @@ async def rotate(cluster: Tasks, raw: RawClient, place: Place) -> int:
 
 
 def has_key(place: Place, key: bytes) -> bool:
-    """The volume names this key as its member's, and no other lies beside it."""
+    """The volume has this key as its member's key, and holds no other key."""
     member = msgspec.json.decode((place.data / "member.json").read_bytes())
     left = {path.name for path in place.data.glob("identity.*")}
     return bool(member["identity"] == key.hex()) and left == {"identity.key"}
@@ -291,7 +291,7 @@ def has_key(place: Place, key: bytes) -> bool:
 
 @in_loop
 async def test_a_member_changes_its_key_under_load(tmp_path: Path) -> None:
-    """Twice, then everybody starts again: no write is lost, no watch broken, no old key left."""
+    """Two rotations, then all restart. No write is lost, no watch breaks, no old key remains."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         http, places = cluster.http, cluster.places
@@ -331,7 +331,7 @@ async def test_a_member_changes_its_key_under_load(tmp_path: Path) -> None:
 async def test_a_client_that_knows_nobodys_key_any_more_asks_for_the_records(
     tmp_path: Path,
 ) -> None:
-    """Its files are older than the change of every key: members turn up as strangers."""
+    """Its files predate the rotation of every key, so it recognizes none of the members."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         for place in cluster.places:
@@ -344,7 +344,7 @@ async def test_a_client_that_knows_nobodys_key_any_more_asks_for_the_records(
 
 @in_loop
 async def test_a_member_that_was_down_when_its_key_was_swapped_goes_on(tmp_path: Path) -> None:
-    """Its log ends in the old epoch, its volume holds both keys; the others tell it the rest."""
+    """Its log ends in the old epoch and its volume has both keys. It catches up from the others."""
     async with Tasks(tmp_path) as cluster:
         raw = await cluster.bootstrap()
         http, places = cluster.http, cluster.places

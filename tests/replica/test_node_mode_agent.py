@@ -64,7 +64,7 @@ async def test_members_measure_report_and_decide_alike(tmp_path: Path) -> None:
 
 @in_loop
 async def test_what_the_admin_holds_no_measurement_moves(tmp_path: Path) -> None:
-    """The network asks for Raft, the epoch record holds PBFT: it stays until it is released."""
+    """Measurements favor Raft, but the epoch record forces PBFT, which stays until released."""
     async with Tasks(tmp_path) as cluster:
         http, places, operator = cluster.http, cluster.places, cluster.operator
         genesis = (await operator.bootstrap(places, parameters(QUICK_MODES))).record
@@ -116,7 +116,7 @@ async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_
 
 @in_loop
 async def test_a_member_without_a_feature_does_not_do_it(tmp_path: Path) -> None:
-    """One that does not report: three do, and decide; nobody asks for what was decided."""
+    """One member does not report, so the other three decide. Nobody requests the switch."""
     features = {0: USUAL - {Feature.REPORT, Feature.SWITCH}}
     others = dict.fromkeys(range(1, 4), USUAL - {Feature.SWITCH})
     async with Tasks(tmp_path, features=features | others) as cluster:
@@ -143,12 +143,12 @@ async def test_a_member_without_a_feature_does_not_do_it(tmp_path: Path) -> None
 async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: Protocol
 ) -> None:
-    """With detection or without: the links are measured anyway."""
+    """Links are measured whether or not mode detection is on."""
     modes = ModePolicy(detect=False, measure_ms=400, probe_bytes=0)
     monkeypatch.setattr(mode_agent, "PLACE_ROUNDS", 4)
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
-        far = {places[0].name: Distance(0.3)}  # on a busy machine near ones are not near
+        far = {places[0].name: Distance(0.3)}  # a busy machine also delays the near members
         async with Proxies(places, Distance(), far):
             cluster.operator.protocol = protocol
             patient = Parameters(checkpoint_interval=10, request_timeout_ms=10_000, modes=modes)
@@ -198,7 +198,7 @@ def test_the_mode_that_runs(decides: Mode, protocol: Any, runs: Mode) -> None:
 
 @in_loop
 async def test_a_fail_over_is_counted(tmp_path: Path) -> None:
-    """f+1 members want Raft to end: PBFT takes over, although Raft is what should run."""
+    """f+1 members want Raft to end, so PBFT takes over although Raft is preferred."""
     modes = ModePolicy(first="Datacenter", probe_bytes=0)
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places

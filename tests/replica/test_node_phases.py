@@ -8,7 +8,7 @@ from replica.core.conversation import Conversation
 
 
 class Spy(PhaseClock):
-    """A clock that a test moves."""
+    """A clock that the test controls."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()

@@ -220,7 +220,7 @@ async def test_a_damaged_log_makes_mute(cluster: Processes, kind: str) -> None:
                 return bool(mine["appliedIndex"] == first["appliedIndex"])
 
             async def voting_again() -> bool:
-                """The others end the epoch for it; above that it may sign (epochs.md)."""
+                """The others end the epoch for it, and it may sign in later ones (epochs.md)."""
                 mine = await http.status(place)
                 return mine["mute"] is None and mine["epoch"] >= 1
 
@@ -235,7 +235,7 @@ async def test_a_damaged_log_makes_mute(cluster: Processes, kind: str) -> None:
                 assert (status["mute"], status["ready"]) == (f"damaged {kind}", False)
                 assert status["reason"] == f"mute: damaged {kind}"
                 assert await http.metric(place, "dwcp_muted") == 1
-                # it executes and answers, and the others do without its votes
+                # it executes and answers, and the others continue without its votes
                 client.agreed(await http.post_all(cluster.places, client.put(b"m%d" % start)))
             found = await http.metric(place, f'dwcp_wal_damage_total{{kind="{kind}"}}')
             assert found == (start == 0 or kind == "middle"), "a healed tail is damage no more"

@@ -1,4 +1,4 @@
-"""How much a member counts for each author."""
+"""How a member accounts for each author's quota."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_of_one_message_as_much_is_taken_as_there_is_room_for() -> None:
 
 
 def limited(author_bytes: int) -> KeyStore:
-    """A state whose settings say so."""
+    """A state with this quota per author."""
     keys = KeyStore(MemoryRecords())
     settings = DocumentSettings(author_bytes=author_bytes)
     keys.execute(StrategiesSetRequest(settings), 1000, bytes(32))

@@ -1,4 +1,4 @@
-"""Reads beside the log wait in a bounded queue and are served in turn."""
+"""Reads that bypass the log wait in a bounded queue and are served in turn."""
 
 from __future__ import annotations
 

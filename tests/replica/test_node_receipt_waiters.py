@@ -1,4 +1,4 @@
-"""Receipts that members pass on for clients: bounded, whatever another member says."""
+"""Receipts that members relay for clients stay bounded, whatever another member sends."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def receipt(operation: bytes, member: int) -> Receipt:
 
 
 class Member:
-    """One with two others, that holds what is in `held`."""
+    """A member with two peers, which stores the operations in `held`."""
 
     def __init__(self) -> None:
         self.held: set[bytes] = set()

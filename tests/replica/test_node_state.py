@@ -33,7 +33,7 @@ async def value(cluster: Tasks, client: RawClient, places: list[Place], key: byt
 
 
 async def all_at(cluster: Tasks, places: list[Place]) -> None:
-    """Wait until all have executed the same."""
+    """Wait until all replicas have executed the same entries."""
 
     async def equal() -> bool:
         found = [await cluster.http.status(place) for place in places]
@@ -43,7 +43,7 @@ async def all_at(cluster: Tasks, places: list[Place]) -> None:
 
 
 async def until_cut(cluster: Tasks, client: RawClient, place: Place) -> dict[str, Any]:
-    """Write until this member has cut its log on disk."""
+    """Write until this member has compacted its log on disk."""
     for _ in range(60):
         await write(cluster, client, cluster.places, 10)
         status = await cluster.http.status(place)

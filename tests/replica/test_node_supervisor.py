@@ -1,4 +1,4 @@
-"""A member goes on voting when something fails that voting does not need."""
+"""A member keeps voting when a component that voting does not need fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One member's flood must not close the door to others."""
+"""One member's flood must not lock out the others."""
 
 from __future__ import annotations
 
@@ -36,8 +36,7 @@ async def _closed_door(path: Path) -> None:
 
 
 def test_small_false_messages_do_not_close_the_door_to_others(tmp_path: Path) -> None:
-    """The gate takes turns, but its limit of 8192 waiting things is shared: one member's 18 MB of
-    small answers with ten false signatures each fill it, and nobody else is read any more. From
-    3072 on every client is told to come later.
-    """
+    """Regression test. The gate serves senders in turn, but its limit of 8192 queued items was
+    shared. One member could fill it with 18 MB of small answers, each with ten invalid signatures,
+    and then nobody else was read. From 3072 items on, every client was told to retry later."""
     _closed_door(tmp_path / "m-0")

@@ -1,4 +1,4 @@
-"""Ports that are chosen one after the other are different ones, bound or not."""
+"""Ports chosen in sequence are distinct, whether or not they are bound."""
 
 from __future__ import annotations
 

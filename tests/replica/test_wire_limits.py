@@ -1,4 +1,4 @@
-"""What one frame of a member can cost before the engine has even seen it."""
+"""What a member's frame can cost before the engine has even seen it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def certificate(state: bytes, votes: int) -> Certificate:
     ids=["state", "votes", "view-change", "double-vote"],
 )
 def test_questions_cost_no_more_than_the_frame(message: PeerMessage) -> None:
-    """The bytes to verify are built for every vote of a certificate, and contain its state: with
-    no limit on the wire, one frame of 16 MiB would have made 60 GiB of them."""
+    """The bytes to verify are built for each vote of a certificate, and include its state. Without
+    a decoding limit, one 16 MiB frame would have produced 60 GiB of them."""
     with pytest.raises(msgspec.DecodeError):
         decode_message(encode_message(message))

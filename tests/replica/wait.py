@@ -1,4 +1,4 @@
-"""Waiting for a condition, with a bound, instead of sleeping for luck."""
+"""Wait for a condition with a timeout, instead of sleeping and hoping."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ P = ParamSpec("P")
 
 
 def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Run an async test in an event loop of its own."""
+    """Run an async test in its own event loop."""
 
     @wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -21,7 +21,7 @@ def in_loop(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
 
 
 async def until(condition: Callable[[], object], *, what: str, seconds: float = 20.0) -> None:
-    """Return once `condition` holds; fail, naming `what`, when it does not in time."""
+    """Return once `condition` holds. On timeout, fail with a message that names `what`."""
     deadline = asyncio.get_running_loop().time() + seconds
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, f"not within {seconds} s: {what}"

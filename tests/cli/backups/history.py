@@ -1,4 +1,4 @@
-"""A real cluster that writes and is backed up, for the tests of `dwcp backup`."""
+"""A real cluster with writes and backups, for the tests of `dwcp backup`."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Retaining(Place):
 
 
 class History(Tasks):
-    """Four members that truncate their log often, and retain what they truncate."""
+    """Four members that truncate their log often and retain the truncated entries."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)

@@ -23,7 +23,7 @@ def name(day: int, number: int = 0) -> str:
 
 @pytest.fixture
 def catalog(tmp_path: Path) -> Catalog:
-    """Chains of days 2, 4 and 8, one of day 6 that has lost its full backup, and other files."""
+    """Chains for days 2, 4 and 8, a chain for day 6 without its full backup, and other files."""
     others = [name(6, 1), f"demo-{name(2)}", "demo-mine.dwcpbackup", f"{name(9)}.1.tmp"]
     for file in [name(day, number) for day in (2, 4, 8) for number in (0, 1)] + others:
         (tmp_path / file).touch()

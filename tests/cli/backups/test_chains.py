@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def history(tmp_path_factory: pytest.TempPathFactory) -> History:
-    """In `good`: a full backup with three incremental ones, and another with one."""
+    """Create two chains in `good`: one with three incremental backups, and one with one."""
 
     async def live() -> History:
         async with History(tmp_path_factory.mktemp("history")) as cluster:
@@ -234,7 +234,7 @@ def test_the_key_is_not_enough_to_forge_a_backup(
 async def test_members_that_send_forged_or_old_data_are_passed_over(
     history: History, catalog: Catalog, tmp_path: Path
 ) -> None:
-    """Liars take the members' ports. The first three that are asked send a bad log."""
+    """Liars take over the members' ports. The first three to be asked send a bad log."""
     chain = catalog.chains()[0]
     (wanted,) = rows("verify", tmp_path / chain.name(1), *history.options)
     full, honest = (b"".join(catalog.read(chain.name(number))) for number in (0, 1))

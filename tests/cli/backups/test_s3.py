@@ -1,4 +1,4 @@
-"""Backups in a real S3 server, SeaweedFS, with the command lines of the operator's Pods."""
+"""Backups to a real S3 server (SeaweedFS), using the same commands as the operator's Pods."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def as_process(
 async def test_the_pods_back_up_and_restore_a_cluster(
     where: str, s3: dict[str, str], tmp_path: Path
 ) -> None:
-    """From S3 with a key, to a point in time; from a volume without a key, by a file's name."""
+    """Restore from S3 (encrypted, to a point in time) and from a volume (plain, by file name)."""
     root, port = tmp_path / "pod", free_port()
     bucket = {"url": "s3://backups/pods/", "endpoint": s3["AWS_ENDPOINT_URL"], "secretName": "s3"}
     store = {"s3": bucket, "keySecretName": "key"} if where == "s3" else {"claim": "backups"}

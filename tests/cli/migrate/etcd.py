@@ -1,4 +1,4 @@
-"""A real etcd 3.6 beside DWCP, and the stores of a migration over both."""
+"""A real etcd 3.6 next to DWCP, as the source and target of a migration."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ READY_S = 20
 
 
 class Etcd:
-    """One member, which can be stopped and started again."""
+    """A single etcd member that can be stopped and restarted."""
 
     def __init__(self, place: Path) -> None:
         self._place = place
@@ -90,7 +90,7 @@ class Both:
 
 @asynccontextmanager
 async def both(place: Path) -> AsyncIterator[Both]:
-    """An etcd, and four members of DWCP in this process."""
+    """Run etcd, and four DWCP members in this process."""
     async with etcd_server(place) as server, running() as found:
         channel = Channel([server.url], timeout_s=2)
         try:

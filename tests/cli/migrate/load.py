@@ -1,4 +1,4 @@
-"""Writes at a fixed rate through a migration's proxy, each with a value of its own, and a watch."""
+"""Writes unique values at a fixed rate through the migration proxy, and watches them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REST_S = 20
 
 @dataclass
 class Load:
-    """The values of the writes that were sent, answered and seen."""
+    """The values that were sent, acknowledged, and seen by the watch."""
 
     address: str
     writes_per_s: int
@@ -34,12 +34,12 @@ class Load:
     newest: dict[bytes, int] = field(default_factory=dict)
     latencies_s: list[float] = field(default_factory=list)
     listed: int = 0
-    """How often the watch missed something, and the keys had to be read."""
+    """How often the watch missed events and had to read all keys."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def lost(self) -> set[int]:
-        """Writes that were answered, and that nobody saw."""
+        """Acknowledged writes that were never seen."""
         return self.acknowledged - self.seen.keys()
 
     @property
@@ -67,11 +67,11 @@ class Load:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Load the proxy until the end of the block; then wait for all answers."""
+        """Send load to the proxy while the block runs, then wait for all answers."""
         writer, watcher = Channel([self.address], timeout_s=20), Channel([self.address])
         watching = asyncio.create_task(self._watch(watcher))
         async with asyncio.timeout(REST_S):
-            await self.changed.wait()  # the watch is there
+            await self.changed.wait()  # the watch is established
         pacing = asyncio.create_task(self._pace(writer))
         try:
             yield
@@ -129,7 +129,7 @@ class Load:
             self.failed += 1
 
     async def _watch(self, channel: Channel) -> None:
-        """As clients of etcd do: connect again after an error, and read after a compaction."""
+        """Watch like an etcd client: reconnect after an error, and reread after a compaction."""
         start = 0
         while True:
             try:
@@ -146,7 +146,7 @@ class Load:
     async def _answers(
         self, channel: Channel, start: int
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """What a watch delivers, until it is compacted. Raises errors.DWCPError."""
+        """Yield watch responses until the watch is compacted. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(key=PREFIX, range_end=PREFIX_END, start_revision=start)
         request = one(pb.WatchRequest(create_request=create))
         async with aclosing(channel.stream("Watch.Watch", request)) as answers:
@@ -158,7 +158,7 @@ class Load:
                     yield answer
 
     async def _list(self, channel: Channel) -> int:
-        """Read all keys. Returns where to watch from."""
+        """Read all keys. Returns the revision to watch from."""
         request = pb.RangeRequest(key=PREFIX, range_end=PREFIX_END)
         listed = await channel.call("KV.Range", request)
         for kv in listed.kvs:

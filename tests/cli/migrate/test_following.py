@@ -61,7 +61,7 @@ def test_copies_then_follows(tmp_path: Path) -> None:
 
 
 def test_continues_where_it_was(tmp_path: Path) -> None:
-    """After a crash of the tool, and of etcd."""
+    """Following resumes after a crash of the migration command, and after a crash of etcd."""
 
     async def run() -> None:
         async with both(tmp_path) as found:
@@ -84,7 +84,7 @@ def test_continues_where_it_was(tmp_path: Path) -> None:
 
 
 def test_corrects_what_somebody_else_changed(tmp_path: Path) -> None:
-    """As when leases end in DWCP while the tool is stopped."""
+    """For example, leases can expire in DWCP while the migration is stopped."""
 
     async def run() -> None:
         async with both(tmp_path) as found:

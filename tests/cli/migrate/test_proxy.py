@@ -53,7 +53,7 @@ async def get(proxy: Proxy, key: str, **fields: Any) -> Any:
 
 
 class Watching:
-    """A watch of keys that start with w/, over one stream. It reads what comes at once."""
+    """A watch on the prefix w/, over one stream. It reads responses as soon as they arrive."""
 
     def __init__(self, proxy: Proxy, start: int = 0) -> None:
         self._requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
@@ -223,7 +223,7 @@ def test_etcd_fails_after_the_cut_over(tmp_path: Path) -> None:
 
 
 def test_nothing_is_lost_or_repeated_under_load(tmp_path: Path) -> None:
-    """Through the proxy's port, over gRPC. `benchmarks/migration.py` does it with more."""
+    """Uses gRPC on the proxy's port. `benchmarks/migration.py` runs a larger version."""
 
     async def run() -> None:
         async with (

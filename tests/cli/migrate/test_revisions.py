@@ -1,4 +1,4 @@
-"""What clients see of revisions after the leader has changed: at revision 1000, and 50 in DWCP."""
+"""The revisions that clients see after a cut-over at revision 1000 in etcd and 50 in DWCP."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_answers_never_go_back() -> None:
     [(0, 0), (1, 1), (1000, 2), (1001, 51), (1051, 51), (1052, 52)],
 )
 def test_watches_continue_after_the_last_revision(asked: int, starts_at: int) -> None:
-    """Those that missed something start in compacted history, and end there."""
+    """A watch that missed events starts in compacted history, so it is cancelled."""
     assert CHANGED.start(asked) == starts_at
 
 

@@ -1,4 +1,4 @@
-"""Each check of a history catches the fault that it is for, planted into one that is right."""
+"""Each history check catches its fault when that fault is injected into a correct history."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from dwcp_cli.torture.history import Operation, Seen, stale_reads, watch_faults
 
 
 def history(dice: Random, operations: int = 200) -> tuple[list[Operation], list[Seen]]:
-    """What four clients see of two keys in a correct store, and what a watch does.
+    """The history of four clients and a watch, on two keys in a correct store.
 
-    Each call takes effect at its place in the list. Calls next to each other overlap, and one of
-    ten writes is never answered: half of these happen all the same.
+    Each call takes effect at its position in the list. Adjacent calls overlap. One write in ten is
+    never answered, and half of those still take effect.
     """
     calls: list[Operation] = []
     events: list[Seen] = []
@@ -64,7 +64,7 @@ def test_a_stale_read_is_caught() -> None:
 
 
 def test_a_lost_acknowledged_write_is_caught() -> None:
-    """The last write of a key was acknowledged, and the last read finds the one before."""
+    """The last write of a key was acknowledged, but the last read returns the previous value."""
     writes = [
         Operation("put", "a", 0, 1, "first", revision=1),
         Operation("put", "a", 2, 3, "second", revision=2),

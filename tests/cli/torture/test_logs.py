@@ -1,4 +1,4 @@
-"""A member that ends on its own is noticed, and one that we killed is not reported."""
+"""A member that exits by itself is reported. A member that the test killed is not."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from dwcp_cli.torture.logs import Logs
 from dwcp_operator.local.layout import Layout
 
-pytestmark = pytest.mark.faults  # in logs that we write
+pytestmark = pytest.mark.faults  # the tests write fake faults to logs
 
 
 def add(path: Path, *lines: str) -> None:

@@ -1,4 +1,4 @@
-"""Faults are drawn from the seed alone, and never break more members than the cluster tolerates."""
+"""Faults depend only on the seed, and never affect more members than the cluster tolerates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MEMBERS = [f"m-{number}" for number in range(7)]
 
 
 class Paper:
-    """A cluster whose members are only names; notes what is broken at the same time."""
+    """A fake cluster whose members are only names. It records which are broken at the same time."""
 
     tolerated = 2
     liars: frozenset[str] = frozenset()
@@ -63,7 +63,7 @@ class Paper:
 
 
 class EndedError(Exception):
-    """The number of requested turns."""
+    """Raised after the requested number of turns."""
 
 
 async def play(seed: int, turns: int) -> tuple[Paper, Tally]:

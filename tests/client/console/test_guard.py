@@ -1,4 +1,4 @@
-"""Requests that browsers send in somebody's name, and that must not be answered."""
+"""Forged browser requests that the console must refuse."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A slow reference implementation of each type, based on the full history of all operations.
 
-Nothing of the product's state is used: pasts are plain sets, every value is computed from scratch.
+It uses no production state: histories are plain sets, and every value is computed from scratch.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Path = tuple[str, ...]
 
 @dataclass(frozen=True)
 class Event:
-    """One edit of one operation, with the order that last-writer-wins goes by."""
+    """One edit of one operation, with its last-writer-wins order."""
 
     operation: bytes
     at: int
@@ -62,7 +62,7 @@ class Oracle:
         return first.operation in self.past[second.operation]
 
     def live(self, path: Path, *kinds: type) -> list[Event]:
-        """Edits at a path that no removal of the key or of one above it saw."""
+        """Edits at a path that were not seen by any removal of the key or of a parent key."""
         removals = [
             e
             for e in self.events
@@ -78,7 +78,7 @@ class Oracle:
         return sum(e.edit.amount for e in events if isinstance(e.edit, Increment))
 
     def register(self, path: Path) -> list[Any] | None:
-        """The writes that no other write saw, by order."""
+        """The writes that no other write saw, in order."""
         everything = [e for e in self.events if isinstance(e.edit, Assign) and e.edit.path == path]
         writes = self.live(path, Assign)
         if not writes:

@@ -1,4 +1,4 @@
-"""Authors for the tests of documents: keys from numbers, sorted so that 0 ranks first."""
+"""Authors for document tests. Keys are derived from numbers and sorted so that 0 ranks first."""
 
 from __future__ import annotations
 

@@ -295,7 +295,7 @@ class TestCheckResolver:
 
 
 def test_a_users_function_is_asked_once_for_the_same_values() -> None:
-    """It may take long: members ask it on a thread, before they show the document."""
+    """The function may be slow: members call it in a thread before they show the document."""
     asked: list[int] = []
 
     def largest(values: Sequence[Any]) -> Any:

@@ -38,7 +38,7 @@ for _ in range(100_000):
 
 
 def sign(author: int, body: OperationBody | bytes, genesis: bytes = GENESIS) -> Operation:
-    """An operation with any content, properly signed: what a lying author can make."""
+    """A validly signed operation with arbitrary content, as a lying author could create."""
     data = body if isinstance(body, bytes) else msgspec.msgpack.encode(body)
     signer = signers(8)[author]
     return Operation(signer.public_key, data, signer.sign(operation_signing_bytes(genesis, data)))
@@ -176,8 +176,8 @@ class TestRefused:
 
     @pytest.mark.parametrize("depth", [0, 1, 400, 900, 2000])
     def test_a_body_has_one_form(self, depth: int) -> None:
-        """Unknown trailing parts are skipped by the decoder as deep as the stack allows, so that
-        the same bytes could be taken here and refused elsewhere."""
+        """The decoder skips unknown trailing parts as deep as the stack allows, so one replica
+        could accept the same bytes that another refuses."""
         data = forge(0, Assign(("a",), "lww", 1)).body
         assert data[0] == 0x98
         longer = b"\x99" + data[1:] + b"\x91" * depth + b"\xc0"
@@ -222,8 +222,7 @@ class TestHeld:
         assert replica.view() == {"count": 5, "text": "x"}
 
     def test_an_operation_of_a_future_epoch_waits_for_it(self) -> None:
-        """Never refused for being early: the same bytes are valid on every replica, sooner or
-        later."""
+        """An operation is never refused for being early: every replica accepts it eventually."""
         members = Members(newest=0)
         replica = document(members=members)
         operation = forge(0, Assign(("a",), "lww", 1), epoch=3)
@@ -254,7 +253,7 @@ class TestHeld:
         assert honest.hash() in replica.graph
 
     def test_strangers_of_future_epochs_share_one_place(self) -> None:
-        """Keys cost nothing: a share for each of them would be no bound."""
+        """Keys are free to create, so a per-key limit would not bound memory."""
         replica = document()
         for n in range(HELD_PER_AUTHOR_MAX + 20):
             body = OperationBody("notes", 9, 1, 1, 0, (), (), ())
@@ -307,8 +306,8 @@ class TestEquivocation:
         assert all(view == views[0] for view in views)
 
     def test_elements_of_two_faced_operations_never_share_a_name(self) -> None:
-        """By (author, counter) the two "a"s would be one element: an edit on one would hit
-        the other on some replicas only."""
+        """If elements were named by (author, counter), the two "a"s would be one element. An edit
+        of one would then affect the other on some replicas only."""
         faces = [
             forge(0, Insert(TEXT, "text", (-1, 0), right=True, content=c)) for c in ("aaa", "bbb")
         ]

@@ -1,4 +1,4 @@
-"""Many documents over many links: windows, turns, bounds."""
+"""Syncing many documents over many links: windows, fairness and limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ A_TO_B, B_TO_A = 1, 2
 
 
 class Pair:
-    """Two sides and what they say; nothing is lost unless a test drops it."""
+    """Two peers and their messages. Nothing is lost unless a test drops it."""
 
     def __init__(self) -> None:
         self.woken: list[int] = []
@@ -114,7 +114,7 @@ def test_documents_take_turns() -> None:
 
 
 def test_an_empty_document_is_not_kept() -> None:
-    """A stranger that speaks of a thousand names makes no thousand documents."""
+    """A stranger who mentions a thousand names does not create a thousand documents."""
     pair = Pair()
     for number in range(1000):
         pair.a.begin(A_TO_B, f"ghost {number}", 0)

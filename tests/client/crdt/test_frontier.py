@@ -1,4 +1,4 @@
-"""Collection below a frontier, dumps, and what both must not change."""
+"""Garbage collection below a frontier, and dumps. Neither may change the document."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_damaged_dump_is_an_error() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> None:
-    """One replica collects at a common version, the other does not: they stay equal."""
+    """One replica collects at a common version and the other does not. They stay equal."""
     random = Random(seed)
     a = merged(history(seed))
     b = merged([a])
@@ -197,10 +197,10 @@ def test_two_operations_may_be_the_frontier() -> None:
 
 
 class TestEviction:
-    """A frontier record says what an evicted author still counts for."""
+    """A frontier record determines which edits of an evicted author still count."""
 
     def world(self) -> tuple[Document, list[bytes], Operation, Operation]:
-        """The evicted author 3 wrote once before the frontier and once beside it; 1 built on it."""
+        """Evicted author 3 wrote once before the frontier and once after. Author 1 built on it."""
         a = document()
         typed(a, 3, "early ")
         frontier = [typed(a, 0, "agreed ").hash()]
@@ -249,7 +249,7 @@ def test_a_collected_document_is_smaller() -> None:
 
 
 def test_anti_entropy_with_a_collected_replica() -> None:
-    """A peer that has the frontier gets what is above it; one that lags is told apart."""
+    """A peer that has the frontier gets the newer edits. A peer that lags behind is detected."""
     a, b, new = document(), document(), document()
     for _ in range(5):
         b.receive(typed(a, 0, "x"))

@@ -1,4 +1,4 @@
-"""Which frontier to propose, and images from sources that lie."""
+"""Choosing a frontier to propose, and fetching images from sources that lie."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ DIGEST = image_digest(IMAGE)
 
 
 def strands_nothing(graph: Graph, heads: list[int]) -> bool:
-    """By trying: a frontier, none of it in another's past, that strands none of ours."""
+    """Brute-force check that the heads are concurrent and strand none of our operations."""
     apart = all(graph.beyond([x for x in heads if x != one], (one,)) for one in heads)
     return apart and not strands(graph, heads)
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_the_candidate_is_the_newest_that_strands_nothing(seed: int) -> None:
-    """Compared with trying every set of operations."""
+    """The result is compared with a brute-force search over all sets of operations."""
     random = Random(seed)
     whole = merged(history(seed, count=random.randint(2, 8), replicas=random.randint(2, 4)))
     if random.random() < 0.5:
@@ -47,7 +47,7 @@ def test_the_candidate_is_the_newest_that_strands_nothing(seed: int) -> None:
 
 
 def test_a_document_that_several_always_edit_at_once_has_a_frontier() -> None:
-    """Three write at the same time and read each other then: no operation leads to all others."""
+    """Three authors write concurrently and then sync, so no single operation covers all others."""
     people = [document() for _ in range(3)]
     for _ in range(10):
         made = [typed(person, author, "x") for author, person in enumerate(people)]
@@ -64,7 +64,7 @@ def test_a_document_that_several_always_edit_at_once_has_a_frontier() -> None:
 
 
 def test_versions_that_never_meet_have_no_frontier() -> None:
-    """Each reads what the other wrote one edit late: docs/design/documents.md says so."""
+    """Each author sees the other's edits one edit late. See docs/design/documents.md."""
     ann, bob = document(), document()
     ours, theirs = typed(ann, 0, "a"), typed(bob, 1, "b")
     for _ in range(10):
@@ -139,7 +139,7 @@ def test_sources_that_hang_or_lie_do_not_delay_a_download(monkeypatch: pytest.Mo
 def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each of its parts is in time, but all of them would take a minute."""
+    """Each part arrives in time, but the whole image would take a minute."""
     monkeypatch.setattr(fetch_image, "PART_S", 0.5)
     liar, _ = sources = range(2)
     endless = bytes(200 * len(served(0, IMAGE).data))

@@ -1,8 +1,8 @@
-"""Any number of liars, for as long as they like: the honest are equal once they have talked.
+"""Honest replicas converge once they have synced, regardless of how many liars there are.
 
-Liars hold valid keys. They fork their own past, send each operation to whom they please, forge,
-mutate and invent, and answer anti-entropy with false summaries. Replay one campaign:
-pytest tests/client/crdt/test_liars.py -k '[SEED]'.
+Liars hold valid keys. They fork their own history, send operations selectively, forge, mutate and
+invent operations, and answer anti-entropy with false summaries. To replay one campaign: pytest
+tests/client/crdt/test_liars.py -k '[SEED]'.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Campaign:
         self.sync(self.lying[liar], self.victim(), rounds=2)
 
     def fork(self, liar: int) -> None:
-        """Go on from an older state of its own: two operations under one counter."""
+        """Continue from an older state, which creates two operations with the same counter."""
         if self.random.random() < 0.5:
             self.dumps[liar] = self.lying[liar].dump()
         else:
@@ -92,7 +92,7 @@ class Campaign:
         self.victim().receive(operation)
 
     def withhold(self, liar: int) -> None:
-        """Several operations in a row, of which only some are sent, to somebody."""
+        """Create several operations in a row, and send only some of them."""
         made = [
             random_edit(self.lying[liar], HONEST + liar, self.random)
             for _ in range(self.random.randint(2, 4))
@@ -127,7 +127,7 @@ class Campaign:
         self.tricks += self.victim().receive(operation).outcome == "refused"
 
     def lie_in_sync(self, liar: int) -> None:
-        """Real operations under a false summary, in the middle of an exchange."""
+        """Send real operations with a false summary, in the middle of an exchange."""
         victim, state = self.victim(), SyncState()
         known = [operation.hash() for operation in self.kept] or [bytes(32)]
         false = Summary(
@@ -161,7 +161,7 @@ def test_honest_replicas_are_equal_in_the_end(seed: int) -> None:
 
 
 def test_the_liars_do_lie() -> None:
-    """Or the campaigns would show nothing."""
+    """Otherwise the campaigns would prove nothing."""
     campaigns = [Campaign(seed) for seed in range(5)]
     for campaign in campaigns:
         campaign.run(steps=12)

@@ -71,7 +71,7 @@ class Wan:
         replica = self.replicas[link[0]]
         result = receive(replica, self.states[link], decode(data))
         self.talk(link)
-        if result.applied:  # news: tell the others at once
+        if result.applied:  # new operations: forward them at once
             for other in range(len(self.replicas)):
                 if other not in link:
                     self.talk((link[0], other))
@@ -85,7 +85,7 @@ class Wan:
         self.at(self.now_ms + SILENCE_MS, lambda: self.watch(link))
 
     def run(self) -> float:
-        """Virtual milliseconds until all are equal."""
+        """Run until all replicas are equal. Returns the virtual time in milliseconds."""
         while len({tuple(replica.heads) for replica in self.replicas}) > 1:
             assert self.now_ms < 60_000, "not equal after a minute"
             self.now_ms, _, action = heapq.heappop(self.queue)
@@ -131,7 +131,7 @@ def test_a_small_partition_heals(seed: int) -> None:
 
 
 def test_little_is_sent_twice() -> None:
-    """Two receivers on each side, two senders each: twice what is needed, and no more."""
+    """Each side has two receivers with two senders each, so operations are sent at most twice."""
     _, wan = heal(4, missing=2000, elsewhere=300)
     needed = 2 * (2000 + 300)
     assert wan.lost == 0, "another seed: a loss is rightly made good by sending again"
@@ -139,7 +139,7 @@ def test_little_is_sent_twice() -> None:
 
 
 def test_the_network_loses_messages() -> None:
-    """Or the limit below would be reached without the losses that it is about."""
+    """Otherwise the time limit below would be tested without any message loss."""
     total = sum(heal(seed, 5, 5)[1].lost for seed in range(30))
     assert total > 0
 

@@ -1,4 +1,4 @@
-"""What the predecessor's types did wrong, each as a test with the flaw's name."""
+"""Regression tests for flaws in the predecessor's types, each named after its flaw."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def exchange(*replicas: Document) -> None:
 
 
 def again(replica: Document) -> Document:
-    """Through bytes and back: where the predecessor lost things."""
+    """Serialize and deserialize, which is where the predecessor lost data."""
     return Document.restore(replica.dump(), rules())
 
 
@@ -100,7 +100,7 @@ def test_unmarshal_stole_the_node_id_so_that_5_and_1_and_1_were_6() -> None:
 
 
 def test_list_text_diverged_in_500_of_500_random_runs() -> None:
-    """500 runs of three authors on one text; a run that fails names its seed."""
+    """500 runs of three authors on one text. A failing run prints its seed."""
     for seed in range(500):
         random = Random(seed)
         replicas = [document() for _ in range(3)]
@@ -120,7 +120,7 @@ def test_list_text_diverged_in_500_of_500_random_runs() -> None:
 
 
 def test_serialisation_by_percent_v_lost_types() -> None:
-    """Every JSON type comes back as it went in, and 1, 1.0, "1" and true stay apart."""
+    """Every JSON type survives a round trip, and 1, 1.0, "1" and true stay distinct."""
     a = document()
     value = {"n": None, "t": True, "i": 1, "f": 1.0, "s": "1", "l": [1, [2]], "d": {"": {}}}
     with a.edit(signers(8)[0], epoch=0) as transaction:
@@ -136,7 +136,7 @@ def test_serialisation_by_percent_v_lost_types() -> None:
 
 
 def test_crdt_sync_had_no_transport() -> None:
-    """All types, as bytes over a wire, to a replica that has nothing."""
+    """All types are sent as bytes to an empty replica."""
     a, b = document(), document()
     with a.edit(signers(8)[0], epoch=0) as transaction:
         transaction.insert("text", 0, "hello")
@@ -156,7 +156,7 @@ def test_crdt_sync_had_no_transport() -> None:
 
 
 def test_concurrent_meant_within_one_second() -> None:
-    """No clock takes part: a conflict is there days later, and none within a millisecond."""
+    """Conflicts depend on what each author saw, not on the time between the edits."""
     a, b = document(), document()
     set_mv(a, 0, "first")
     exchange(a, b)

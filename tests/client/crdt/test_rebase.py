@@ -1,4 +1,4 @@
-"""Images that are the same everywhere, and edits below a frontier made again on top."""
+"""Images are identical on all replicas, and stranded edits are reapplied on top of the frontier."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ print(shuffled_image({seed}, {order}).hex())
 
 
 def shuffled(whole: Document, order: int) -> Document:
-    """The same operations, arrived in another order."""
+    """The same operations, received in a different order."""
     operations = list(whole.operations())
     Random(order).shuffle(operations)
     other = document()
@@ -32,7 +32,7 @@ def shuffled(whole: Document, order: int) -> Document:
 
 
 def shuffled_image(seed: int, order: int) -> bytes:
-    """SHA-256 of the second of two images; the first is at half of the history."""
+    """SHA-256 of the second of two images. The first is taken halfway through the history."""
     replicas = history(seed)
     half = merged(replicas)
     later = merged([half])
@@ -52,7 +52,7 @@ def test_an_image_is_the_same_whatever_came_first(seed: int) -> None:
 
 
 def test_an_image_is_the_same_in_every_process() -> None:
-    """Sets and hashes of bytes are ordered differently there."""
+    """Sets and hashes of bytes are ordered differently in each process."""
     found = set()
     for hash_seed in ("1", "2"):
         done = subprocess.run(
@@ -125,7 +125,7 @@ def test_an_edit_below_the_frontier_is_made_again_and_merges() -> None:
 
 
 def test_what_stands_on_an_edit_that_is_no_more_is_left_out_and_counted() -> None:
-    """Ann types inside Bob's stranded word: only Bob can make his word again."""
+    """Ann types inside Bob's stranded word, which only Bob can reapply."""
     here, away = document(), document()
     first = typed(here, 0, "shared")
     away.receive(first)

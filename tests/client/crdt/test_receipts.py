@@ -1,4 +1,4 @@
-"""An operation is local until f+1 members signed that they hold it."""
+"""An operation is local until f+1 members have signed a receipt for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Our spans against the tree of the paper, written out without any cleverness."""
+"""Compares our spans with a naive implementation of the tree from the Fugue paper."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Node:
     rights: list[Node] = field(default_factory=list)
 
     def walk(self) -> list[Node]:
-        """In reading order, without recursion: these trees are as deep as the text is long."""
+        """Walk in reading order, without recursion: a tree can be as deep as the text is long."""
         found: list[Node] = []
         stack: list[tuple[Node, bool]] = [(self, False)]
         while stack:
@@ -64,11 +64,11 @@ def name_of(sequence: ElementSequence, element: int) -> tuple[int, int]:
 
 
 class Session:
-    """Random edits, well-placed ones and ones that no editor would make, on both at once."""
+    """Applies random edits, both realistic and unrealistic, to both implementations."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        # Operation k ranks as ranks[k]: siblings are ordered by something else than arrival.
+        # Operation k has rank ranks[k], so siblings are not ordered by arrival.
         self.ranks = self.random.sample(range(10_000), 400)
         self.sequence = ElementSequence("", lambda operation: self.ranks[operation])
         self.tree = Tree()
@@ -144,7 +144,7 @@ def test_deleting_backwards_costs_one_span() -> None:
 
 
 def test_deleted_siblings_are_not_taken_for_a_run() -> None:
-    """Elements 1 and 2 stand side by side with consecutive numbers, but 2 is no child of 1."""
+    """Elements 1 and 2 are adjacent and numbered consecutively, but 2 is not a child of 1."""
     ranks = [0, 2, 1, 3]
     sequence = ElementSequence("", lambda operation: ranks[operation])
     sequence.insert(0, 0, "a", right=True)
@@ -156,7 +156,7 @@ def test_deleted_siblings_are_not_taken_for_a_run() -> None:
 
 
 def test_concurrent_runs_do_not_interleave() -> None:
-    """Two authors type a word each at one place, letter by letter, one of them backwards."""
+    """Two authors each type a word at the same position, letter by letter, one backwards."""
     sequence = ElementSequence("", lambda operation: operation)
     forwards, backwards = 0, 0
     for letter in range(5):

@@ -1,4 +1,4 @@
-"""Two functions and a state: about one round trip, quiet when equal, unmoved by liars."""
+"""The sync protocol takes about one round trip, is silent when in sync, and tolerates liars."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def write(replica: Document, author: int, text: str = "x", epoch: int = 0) -> Op
 
 
 class Pair:
-    """Two replicas and what went over the wire between them."""
+    """Two replicas and the messages between them."""
 
     def __init__(self, a: Document, b: Document) -> None:
         self.documents = (a, b)
@@ -74,7 +74,7 @@ def assert_equal(a: Document, b: Document) -> None:
 
 
 def branches(common: int, left: int, right: int) -> tuple[Document, Document]:
-    """Two replicas with a common past and a number of operations of their own each."""
+    """Two replicas with a common history, each with some operations of its own."""
     a, b = document(), document()
     for _ in range(common):
         b.receive(write(a, 0))
@@ -150,7 +150,7 @@ def test_messages_are_bounded() -> None:
 
 
 def test_a_receiver_is_silent_until_a_stream_ends() -> None:
-    """A summary for each message would cost a filter over everything each time."""
+    """Sending a summary after each message would rebuild the whole filter each time."""
     a, b = document(), document()
     for _ in range(12):
         write(a, 0, "y" * 60_000)
@@ -263,7 +263,7 @@ class TestLiars:
             receive(document(), SyncState(), message)
 
     def test_operations_without_their_past_are_held_within_bounds(self) -> None:
-        """A liar keeps the first operation back and sends what follows: memory is bounded."""
+        """A liar withholds the first operation and sends the rest. Memory use stays bounded."""
         a, b = document(), document()
         operations = [write(a, 0) for _ in range(HELD_PER_AUTHOR_MAX + 50)]
         state = SyncState()
@@ -301,7 +301,7 @@ class TestLiars:
 
 
 def test_selective_sending_does_not_split_the_honest() -> None:
-    """A liar gives each of two honest replicas another half; they tell each other."""
+    """A liar sends a different half to each of two honest replicas, which then sync."""
     liar, a, b = document(), document(), document()
     first = [write(liar, 0) for _ in range(5)]
     fork = document()
@@ -347,7 +347,7 @@ class TestFilter:
 
 
 def test_many_operations_beyond_one_filter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With more news than a filter covers, the newest are covered and all still arrives."""
+    """If new operations don't fit in one filter, it covers the newest, and all still arrive."""
     monkeypatch.setattr("dwcp.crdt.sync.ENTRIES_MAX", 16)
     a, b = branches(10, 100, 100)
     Pair(a, b).run()
@@ -355,7 +355,7 @@ def test_many_operations_beyond_one_filter(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_first_contact_after_a_long_common_past(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More than one filter covers, but the older part is named by its heads."""
+    """The history doesn't fit in one filter, but its older part is identified by its heads."""
     monkeypatch.setattr("dwcp.crdt.sync.ENTRIES_MAX", 32)
     a, b = branches(300, 5, 5)
     pair = Pair(a, b)
@@ -366,9 +366,9 @@ def test_first_contact_after_a_long_common_past(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("followers", [0, 3])
 def test_what_a_filter_hides_is_asked_for(followers: int) -> None:
-    """An operation that a's filter wrongly claims is kept back by b, and a asks for it by hash.
+    """After a false positive in a's filter, b withholds an operation and a requests it by hash.
 
-    b does not know a's epoch, cannot take a's operations, and so depends on a's filter.
+    b does not know a's epoch and cannot accept a's operations, so it depends on a's filter.
     """
     a, b = document(members=Members(newest=1)), document(members=Members(newest=0))
     for _ in range(5):

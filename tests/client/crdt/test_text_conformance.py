@@ -1,8 +1,8 @@
 """Third-party editing sessions. The text must match Fugue's after every merge.
 
-Every session runs twice: on bare sequences, and on documents with signed operations. In `cases`
-one agent also edits on two branches at once; there every transaction is an author of its own,
-ranked by (agent, first sequence number), as that collection says.
+Every session runs twice: on bare sequences, and on documents with signed operations. In `cases`,
+one agent also edits two branches at once. Each transaction there gets its own author, ranked by
+(agent, first sequence number), as that collection specifies.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def load(name: str) -> list[Case]:
 
 
 def normal(case: Case) -> Case:
-    """One form for both files: txns with parents as txn positions, ops, author ranks."""
+    """Convert both file formats to one: txns with parents as txn positions, ops, author ranks."""
     txns = case["txns"]
     if "span" in txns[0]:
         owner = {n: at for at, txn in enumerate(txns) for n in range(*txn["span"])}
@@ -64,7 +64,7 @@ class Replicas:
         self.at: dict[int, Document] = {}
 
     def before(self, parents: list[int]) -> Document:
-        """A replica that holds exactly the past of these transactions."""
+        """A replica that holds exactly the history of these transactions."""
         for parent in parents:
             self.uses[parent] -= 1
         if len(parents) == 1 and not self.uses[parents[0]] and parents[0] in self.at:

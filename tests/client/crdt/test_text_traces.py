@@ -1,4 +1,4 @@
-"""Real editing sessions, replayed as signed operations, give the recorded text everywhere."""
+"""Real editing sessions, replayed as signed operations, produce the recorded text everywhere."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dwcp.wire.documents import Operation
 PROJECT = Path(__file__).resolve().parents[3]
 FOLDER = PROJECT.parent / "shared" / "conformance" / "text_traces"
 GROUP = 100
-"""Edits in one operation of a linear trace: about what an editor sends in some seconds."""
+"""Edits per operation in a linear trace: roughly what an editor sends in a few seconds."""
 
 needed = pytest.mark.skipif(
     not FOLDER.exists(), reason="../shared/conformance/text_traces is absent"
@@ -61,7 +61,7 @@ def test_linear_trace(name: str) -> None:
 
 
 class Agents:
-    """One replica for each agent, which learns what each of its transactions builds on."""
+    """One replica per agent. It receives each transaction's dependencies first."""
 
     def __init__(self, trace: Any) -> None:
         self.txns = trace["txns"]
@@ -70,7 +70,7 @@ class Agents:
         self.replicas = [document() for _ in range(trace["agents"])]
 
     def bring(self, replica: Document, parents: list[int]) -> None:
-        """Give a replica the past of these transactions."""
+        """Give a replica the history of these transactions."""
         missing: set[int] = set()
         stack = list(parents)
         while stack:

@@ -1,8 +1,9 @@
-"""Each type as a state machine: any delivery, duplication, loss and restart; equal heads mean
-equal state, and the state means what the oracle says.
+"""Tests each type as a state machine, with arbitrary delivery, duplication, loss and restarts.
 
-DWCP_CRDT_EXAMPLES=10000 pytest tests/client/crdt/test_types.py runs the long form (`make long`).
-A failure prints the steps; @reproduce_failure, printed with it, replays them.
+Replicas with equal heads must have equal state, and that state must match the oracle.
+
+DWCP_CRDT_EXAMPLES=10000 pytest tests/client/crdt/test_types.py runs the long form (`make long`). A
+failure prints the steps, and a @reproduce_failure decorator that replays them.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Actors(RuleBasedStateMachine):
 
     @rule(actor=SMALL, changes=st.lists(st.tuples(SMALL, SMALL), min_size=1, max_size=5))
     def edit(self, actor: int, changes: list[tuple[int, int]]) -> None:
-        """Changes in operations of their own; with an even actor, the last two share one."""
+        """Make one operation per change. For an even actor, the last two changes share one."""
         number = self.pick(actor)
         replica = self.replicas[number]
         groups = [[change] for change in changes[:-2]] if actor % 2 == 0 else []
@@ -80,7 +81,7 @@ class Actors(RuleBasedStateMachine):
 
     @rule(actor=SMALL, which=st.integers(0, 10_000))
     def deliver_one(self, actor: int, which: int) -> None:
-        """Any operation, known or not, its past there or not."""
+        """Deliver any operation, even a duplicate or one with missing dependencies."""
         if self.operations:
             operation = self.operations[which % len(self.operations)]
             received = self.replicas[self.pick(actor)].receive(operation)

@@ -1,4 +1,4 @@
-"""Agreed strategies over real replicas: what members and clients show, and who settles it."""
+"""Agreed strategies on real replicas: what members and clients show, and who resolves conflicts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LARGEST = "values.filter(v, values.all(w, v >= w))[0]"
 
 
 async def asked(here: Cluster, path: str, document: str) -> Any:
-    """What one member says, as JSON."""
+    """One member's answer, as JSON."""
     expires = int(time.time() * 1000) + 60_000
     token = sign_read_token(here.genesis.hash(), document, expires, here.keys[0])
     url = f"{here.tasks.places[1].url}/dwcp/v1/docs/{path}"
@@ -34,7 +34,7 @@ async def asked(here: Cluster, path: str, document: str) -> Any:
 
 
 async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
-    """Both write a register without having seen the other's."""
+    """Both clients write a register without seeing the other's write."""
     await asyncio.gather(ann.synced(), bob.synced())
     for doc, value in ((ann, 1), (bob, 2)):
         with doc.edit() as edit:

@@ -80,7 +80,7 @@ def test_members_agree_what_to_forget_and_new_clients_take_the_image(tmp_path: P
 
 
 def test_edits_from_below_the_frontier_are_made_again(tmp_path: Path) -> None:
-    """Bob edits offline on an old version, and comes back when it was forgotten."""
+    """Bob edits an old version offline, and reconnects after that version was deleted."""
 
     async def run() -> None:
         (tmp_path / "replicas").mkdir()
@@ -115,7 +115,7 @@ def test_edits_from_below_the_frontier_are_made_again(tmp_path: Path) -> None:
 
 
 def test_a_member_that_votes_for_lies_hinders_nobody(tmp_path: Path) -> None:
-    """Before anyone else votes it names another image, and heads that nobody has."""
+    """Before anyone else votes, the liar votes for a different image and for unknown heads."""
 
     async def run() -> None:
         async with cluster(tmp_path) as here, here.client(0) as ann:

@@ -1,4 +1,4 @@
-"""Documents of clients over real replicas: edits, receipts, partitions, restarts."""
+"""Client documents on real replicas: edits, receipts, partitions, restarts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
 
 class Cluster:
-    """Four replicas in this loop, and clients with keys of their own."""
+    """Four replicas in this event loop, and clients with their own keys."""
 
     def __init__(self, tasks: Tasks, genesis: EpochRecord, keys: list[Ed25519Signer]) -> None:
         self.tasks, self.genesis, self.keys = tasks, genesis, keys
@@ -38,7 +38,7 @@ class Cluster:
         return Client.connect(self.genesis, self.keys[person], document_file=file, via=names)
 
     def cut(self, *groups: set[int]) -> None:
-        """Members hear of documents within their group only."""
+        """Partition the members, so that documents sync only within each group."""
         for member in self.documents():
             mine = next(group for group in groups if member in group)
             held = self.documents()[member]
@@ -132,7 +132,7 @@ def test_receipts_come_from_all_members_though_one_took_the_edit(tmp_path: Path)
 
 
 def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Path) -> None:
-    """The one member that takes it cannot pass it on."""
+    """The only member that accepts the edit cannot forward it."""
 
     async def run() -> None:
         async with cluster(tmp_path) as here, here.client(0, None, 2) as ann:
@@ -188,7 +188,7 @@ def test_a_partition_is_written_on_both_sides_and_heals(tmp_path: Path) -> None:
 
 
 def test_offline_edits_are_kept_and_sent_when_members_are_there(tmp_path: Path) -> None:
-    """A client that reaches nobody edits, ends, starts again, and only then finds members."""
+    """A client edits offline, exits, restarts, and only then reaches the members."""
 
     async def run() -> None:
         file = tmp_path / "documents.db"
@@ -270,7 +270,7 @@ def test_documents_as_json_and_as_events(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("long_log_deadline")
 def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
-    """All members have it from the log at once; gossip between them is cut."""
+    """Gossip between members is cut, and all of them still get the edit from the log."""
 
     async def run() -> None:
         async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
@@ -295,7 +295,7 @@ def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
 
 
 def test_when_the_log_stands_still_edits_are_gossiped(tmp_path: Path) -> None:
-    """Two of four members are left: no quorum, so no log; f+1 members hold the edit."""
+    """Two of four members are left. The log has no quorum, but f+1 members hold the edit."""
 
     async def run() -> None:
         async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
@@ -311,7 +311,7 @@ def test_when_the_log_stands_still_edits_are_gossiped(tmp_path: Path) -> None:
             await until(lambda: not documents._sending, what="the log misses its deadline")
             assert (documents.by_log, documents.by_gossip) == (0, 1)
             assert documents.log_way.missed_in_a_row == 1
-            for _ in range(4):  # as after more of them: it is left alone for longer
+            for _ in range(4):  # more misses make the client avoid the log for longer
                 documents.log_way.missed(documents.now_ms())
             typed(mine, ", at once")
             assert not documents._sending, "the log is left alone"
@@ -348,11 +348,11 @@ def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: P
             assert await metric(place, "dwcp_conflict_count") == 0
             shown = await member.view("notes")
             assert shown is not None
-            for _ in range(2):  # each conflict once, however often it is shown
+            for _ in range(2):  # a conflict counts once, however often it is shown
                 await member.view("notes")
             assert await metric(place, "dwcp_conflict_count") == 1
 
-            async def compared() -> bool:  # with another member, within some seconds
+            async def compared() -> bool:  # with another member, within a few seconds
                 return await metric(place, "dwcp_sync_count_total") >= 1
 
             await here.tasks.http.eventually(compared, what="a sync was counted")
@@ -392,7 +392,7 @@ def test_a_switch_of_the_protocol_in_the_middle_loses_nothing(
                     await here.tasks.operator.post(
                         here.tasks.places, "orders", msgspec.msgpack.encode(order)
                     )
-                await asyncio.sleep(0.02)  # people type
+                await asyncio.sleep(0.02)  # simulate typing speed
             await asyncio.gather(mine.safe(), other.safe())
 
             async def switched() -> bool:
@@ -409,7 +409,7 @@ def test_a_switch_of_the_protocol_in_the_middle_loses_nothing(
 
 
 def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> None:
-    """Members take no more from clients and from the log; another author goes on."""
+    """Members refuse its edits, both directly and from the log. Other authors can continue."""
 
     async def run() -> None:
         async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:

@@ -93,7 +93,7 @@ def test_a_damaged_row_is_left_out_and_what_follows_is_held(tmp_path: Path) -> N
     (again,) = loaded.store
     assert again.view() == {"body": "1 0 "}
     assert len(again.held) == 2
-    again.receive(operations[2])  # as anti-entropy brings it
+    again.receive(operations[2])  # as if delivered by anti-entropy
     assert again.view() == notes.view()
     file.close()
 

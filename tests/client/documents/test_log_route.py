@@ -1,4 +1,4 @@
-"""The log as a way for edits: deadlines that follow it, and peace while it is in trouble."""
+"""Sending edits through the log: adaptive deadlines, and backoff while the log is failing."""
 
 from __future__ import annotations
 

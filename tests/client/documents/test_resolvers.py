@@ -1,4 +1,4 @@
-"""Users' resolvers from entry points, and CEL expressions that cannot run away."""
+"""User-defined resolvers from entry points, and resource limits for CEL expressions."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class TestCel:
     @pytest.mark.parametrize("seed", ["['ab']", "[[1]]"])
     @pytest.mark.parametrize("doubled", ["a + a", "[a, a]", "{'l': a, 'r': a}"])
     def test_what_doubles_ends_soon(self, seed: str, doubled: str) -> None:
-        """40 steps that double would make 10^12 items; sharing hides them until they are shown."""
+        """40 doublings would create 10^12 items. Shared references hide this until rendering."""
         expression = seed + f".map(a, {doubled})" * 40
         with pytest.raises(ValueError, match="steps"):
             resolve(cel_resolver("doubles", expression), 1)

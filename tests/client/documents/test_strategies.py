@@ -1,4 +1,4 @@
-"""The agreed choice of strategies, made into what shows conflicts."""
+"""Turning the agreed strategy rules into the strategies that display conflicts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def conflict(*values: object, document: str = "notes") -> Conflict:
     ],
 )
 def test_the_nearest_rule_wins(document: str, path: tuple[str, ...], expected: type) -> None:
-    """A document's own before beginnings of names, longer ones before the cluster's."""
+    """Precedence: the document's rule, longer prefixes, shorter prefixes, the cluster's rule."""
     rules = [
         rule("notes", "Manual", "title"),
         rule("notes", "MultiValue", prefix=True),

@@ -1,4 +1,4 @@
-"""A kube-apiserver on a given store, and a load for it: for a test and for a benchmark."""
+"""A kube-apiserver on a given store, and a load generator. Used by a test and a benchmark."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AT_ONCE: Final = 20
 READY_S: Final = 60
 WATCH_S: Final = 300
 MAPS: Final = "/api/v1/namespaces/default/configmaps"
-TOKEN: Final = "test-only"  # of a server that lives as long as the test, on a loopback
+TOKEN: Final = "test-only"  # for a localhost server that only runs during the test
 
 
 @asynccontextmanager
@@ -65,7 +65,7 @@ def api_server(binary: Path, place: Path, port: int, store: str) -> list[str | P
 
 @dataclass
 class Times:
-    """By object: when its request was sent and answered, and when each watch saw its event."""
+    """For each object: when its request was sent and answered, and when each watch saw it."""
 
     sent_s: dict[str, float] = field(default_factory=dict)
     answered_s: dict[str, float] = field(default_factory=dict)

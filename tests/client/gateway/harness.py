@@ -1,4 +1,4 @@
-"""A gateway over HTTP and gRPC, its client verified by four members with real stores."""
+"""A gateway over HTTP and gRPC, backed by four members with real stores."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Running:
 
 @asynccontextmanager
 async def running(*, fast_reads: bool = False, accounts: bool = False) -> AsyncIterator[Running]:
-    """`accounts`: users can be made through the API."""
+    """Run a gateway. With `accounts`, users can be created through the API."""
     loopback = Loopback(time.time_ns() // 1_000_000, fast_reads=fast_reads)
     async with loopback:
         key = loopback.members.client

@@ -24,15 +24,15 @@ AS_USER = (
     f"--reuid={USER}",
     f"--regid={USER}",
     "--init-groups",
-    # Python and Patroni may lie in root's home
+    # Python and Patroni may be in root's home directory
     "--inh-caps=+dac_read_search",
     "--ambient-caps=+dac_read_search",
 )
-"""PostgreSQL refuses to run as root, as CI does."""
+"""CI runs as root, and PostgreSQL refuses to run as root."""
 
 
 def postgres_programs() -> Path:
-    """The directory with PostgreSQL's programs, after installing it if need be."""
+    """The directory of PostgreSQL's programs. Installs PostgreSQL if needed."""
     places = Path("/usr/lib/postgresql")
     if not list(places.glob("*/bin/postgres")):
         install(["postgresql"])
@@ -85,7 +85,7 @@ class Node:
             )
 
     def kill(self) -> None:
-        """As a machine that loses its power: Patroni and PostgreSQL are gone at once."""
+        """Simulate a power failure: kill Patroni and PostgreSQL at once."""
         if self._process is not None:
             for pid in (self._process.pid, *self._postmaster()):
                 os.kill(pid, signal.SIGKILL)
@@ -158,7 +158,7 @@ class Patroni:
         return next((n for n, about in members if about == ("Leader", "running")), None)
 
     def wait(self, what: str, holds: Callable[[], object], timeout_s: float) -> float:
-        """Seconds that it took."""
+        """Wait for a condition, and return the elapsed seconds."""
         began = time.monotonic()
         while not holds():
             logs = "\n".join(f"{node.name}: {node.log()}" for node in self.nodes)

@@ -59,7 +59,7 @@ DIFFERENT: Final[dict[str, str]] = {}
 
 
 class Store:
-    """A server of etcd's JSON API, as seen by one case."""
+    """A server for etcd's JSON API, as seen by one case."""
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
@@ -248,7 +248,7 @@ PROBES: Final[list[tuple[str, Json]]] = [
     ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
     ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
 ]
-"""Questions of our own: the edges of numbers and sizes, and errors of locks and elections."""
+"""Our own cases: boundary values for numbers and sizes, and lock and election errors."""
 ANN: Final = {"name": "ann", "password": "secret"}
 WEB: Final = {"key": "d2Vi", "range_end": "d2Vj"}
 GRANT: Final = {"name": "web", "perm": {"permType": "READWRITE", **WEB}}
@@ -332,7 +332,7 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("", "auth/user/delete", {"name": "ann"}),
     ("", "auth/user/delete", {"name": "ann"}),
 ]
-"""As whom (by token), which method, and the request."""
+"""The caller (by token), the method, and the request."""
 
 
 def without_revisions(found: Json) -> Json:
@@ -345,7 +345,7 @@ def without_revisions(found: Json) -> Json:
 
 
 class Guarded:
-    """A server of etcd's JSON API, as its users see it."""
+    """A server for etcd's JSON API, as its users see it."""
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
@@ -357,7 +357,7 @@ class Guarded:
             self._tokens[user] = (await self._post("", "auth/authenticate", known))["token"]
         found = await self._post(self._tokens.get(user, ""), path, body)
         found.pop("authRevision", None)
-        return without_revisions(found)  # a change of users is a revision of DWCP's store
+        return without_revisions(found)  # in DWCP, changing users increments the revision
 
     async def _post(self, token: str, path: str, body: Json) -> Json:
         headers = {"Authorization": token} if token else {}

@@ -64,7 +64,7 @@ def test_a_kube_apiserver_has_no_other_store(
         async with Client.from_directory(directory) as client:
             left = await client.range(PREFIX, prefix_end(PREFIX), count_only=True)
             stored = await client.range("/registry/", prefix_end("/registry/"), count_only=True)
-        # kube-root-ca.crt is the controller manager's, which does not run
+        # kube-root-ca.crt is created by the controller manager, which is not running
         assert left.count == 0
         assert stored.count > 100
         tell(f"kube-apiserver: {count:,} objects created and deleted, seen by {WATCHES} watches")

@@ -102,7 +102,7 @@ def test_workers_share_a_port_and_end_together(tmp_path: Path) -> None:
         for how, code in ((signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)):
             gateway = await start(directory, port, "--workers", "2")
             gateway.send_signal(how)
-            await asyncio.wait_for(gateway.communicate(), 20)  # until no worker holds its output
+            await asyncio.wait_for(gateway.communicate(), 20)  # until all workers close stdout
             assert gateway.returncode == code
 
     cluster(tmp_path, scenario)
@@ -168,7 +168,7 @@ def get(url: str) -> tuple[int, bytes]:
 
 
 def test_probes_say_whether_it_can_serve(tmp_path: Path) -> None:
-    """Alive without its replicas, ready only with enough of them."""
+    """The gateway is live without its replicas, but ready only if it reaches enough of them."""
 
     async def scenario(processes: Processes, directory: Path) -> None:
         probes = free_port()

@@ -219,7 +219,7 @@ def test_users_and_roles(etcdctl: Path) -> None:
 
 
 def test_users_with_passwords(etcdctl: Path, tmp_path: Path) -> None:
-    """--user as etcd has it: the rights are those of the user's client."""
+    """--user works as in etcd. The user has the permissions of its client."""
 
     async def run() -> None:
         async with gateway(tmp_path) as here:
@@ -240,7 +240,7 @@ def test_users_with_passwords(etcdctl: Path, tmp_path: Path) -> None:
 
 
 def test_etcd_goes_on_from_a_snapshot(etcdctl: Path, tmp_path: Path) -> None:
-    """etcd's own tool restores it, and etcd's server has the keys, their revisions, the lease."""
+    """After a restore with etcd's own tool, etcd has the keys, their revisions and the lease."""
     values = {f"k/{n:04}": "v" * n for n in range(0, 9000, 45)}
 
     async def scenario(ctl: Etcdctl, found: Running) -> None:

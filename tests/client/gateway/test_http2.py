@@ -1,4 +1,4 @@
-"""One port for gRPC and JSON: frames as clients may send them, and as they shouldn't."""
+"""One port for gRPC and JSON, tested with valid and invalid HTTP/2 frames."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ VALUE_BYTES = 1_400_000
 
 
 class Raw:
-    """A client that sends any frames."""
+    """A client that sends arbitrary frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -186,7 +186,7 @@ async def test_a_client_that_breaks_the_protocol_is_told_why() -> None:
 
 @in_loop
 async def test_a_call_that_is_given_up_ends_here_too() -> None:
-    """A watch of a client that resets its stream, and one of a client that is gone."""
+    """Covers a watch whose client resets its stream, and a watch whose client disconnects."""
     async with running() as found:
         core = found.client._watches.core
         watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
@@ -268,7 +268,7 @@ async def test_pings_in_quick_succession_are_all_answered_in_order() -> None:
 
 @in_loop
 async def test_a_ping_right_after_an_answer_is_answered_after_a_pause() -> None:
-    """The time has only a lower bound, which a slow machine cannot break."""
+    """Only a lower bound on the time is checked, so a slow machine cannot fail the test."""
     async with running() as found, raw(found) as client:
         began_s = time.monotonic()
         for pauses in range(3):

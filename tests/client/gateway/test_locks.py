@@ -1,4 +1,4 @@
-"""Locks and elections for callers that bring no lease."""
+"""Locks and elections for callers that don't provide a lease."""
 
 from __future__ import annotations
 

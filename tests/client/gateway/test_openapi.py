@@ -23,18 +23,18 @@ CHECKS = [
     schemathesis.checks.response_schema_conformance,
 ]
 WAITS = ("/v3/watch", "/v3/lock/lock", "/v3/election/campaign", "/v3/election/observe")
-"""They answer when something happens."""
+"""These calls block until something happens."""
 TAKES_AWAY = ("/v3/maintenance/alarm", "/v3/auth/role/")
 """An alarm stops all writes, and revoked access stays revoked."""
 UNAVAILABLE = {501, 503}
-"""Calls that are not supported, and timeouts: no failures of the gateway."""
+"""Unsupported calls and timeouts. These are not gateway failures."""
 ELECTION = "election: "
-"""etcd, too, answers 500 if an election has no leader, or another one."""
+"""etcd also returns 500 if an election has no leader or a different leader."""
 
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
-    """A gateway in a thread of its own: schemathesis calls from this one."""
+    """Run a gateway in its own thread, because schemathesis blocks this one."""
     ready: list[str] = []
     begun, loops, ends = threading.Event(), [], []
 

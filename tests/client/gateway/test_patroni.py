@@ -18,11 +18,11 @@ from replica.ports import free_port
 pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(400)]
 
 TTL_S = 30
-"""Patroni's usual: a leader that is gone loses its lock after so long."""
+"""Patroni's default: a dead leader loses its lock after this long."""
 LOOP_S = 10
-"""How often Patroni looks, at the latest."""
+"""The longest interval between Patroni's checks."""
 SLACK_S = 20
-"""For a machine that has other work to do."""
+"""Extra time for a busy machine."""
 
 
 def test_three_nodes_fail_over_and_switch_over(tmp_path: Path, tell: Callable[[str], None]) -> None:

@@ -1,4 +1,4 @@
-"""Programs and libraries written for etcd, unmodified. A replica is killed under each."""
+"""Unmodified programs and libraries written for etcd. A replica is killed while each runs."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(6
 
 PROGRAMS = Path(__file__).parents[2] / "peers" / "programs"
 READY = "ready"
-"""What a program says after its first write: then a replica is killed."""
+"""A program prints this after its first write. The test then kills a replica."""
 RUN_S = 100
 NXDOMAIN = 3
 Tell = Callable[[str], None]
 
 
 class Endpoint:
-    """Four replicas behind a gateway, which programs take for etcd."""
+    """Four replicas behind a gateway, which programs use as if it were etcd."""
 
     def __init__(self, directory: Path, processes: Processes) -> None:
         self.port = free_port()
@@ -271,12 +271,12 @@ COMMANDS = [
     ("--user root:secret auth status", "Status: true"),
     ("--user root:secret auth disable", "Disabled"),
 ]
-"""etcdctl's commands in an order that works, and what each answers."""
+"""etcdctl's commands in a working order, with the expected output of each."""
 ENDLESS = {
     "watch": ("watch a --rev REVISION", "PUT"),
     "elect": ("elect post value", "value"),
 }
-"""Commands that run until they are stopped, and what they say first."""
+"""Commands that run until they are stopped, with their first output."""
 TESTED_BELOW = {"make-mirror", "check perf", "check datascale"}
 
 
@@ -289,7 +289,7 @@ def degraded(endpoint: Endpoint) -> Iterator[None]:
 
 @pytest.mark.usefixtures("degraded")
 def test_every_command_of_etcdctl(endpoint: Endpoint, tell: Tell, tmp_path: Path) -> None:
-    """With the default endpoint, as etcdctl reads it from its environment."""
+    """Uses the default endpoint, which etcdctl reads from its environment."""
     program = ensure("etcd") / "etcdctl"
     environment = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint.address}
     environment |= {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
@@ -350,13 +350,13 @@ def test_etcdctl_mirrors(endpoint: Endpoint) -> None:
 @pytest.mark.usefixtures("degraded")
 @pytest.mark.parametrize("name", ["perf", "datascale"])
 def test_etcdctl_checks(endpoint: Endpoint, name: str) -> None:
-    """They measure for up to a minute."""
+    """These checks run for up to a minute."""
     assert "PASS" in endpoint.etcdctl("check", name)
 
 
 @pytest.mark.usefixtures("degraded")
 def test_every_command_of_etcdutl(endpoint: Endpoint, tell: Tell, tmp_path: Path) -> None:
-    """etcdutl works on files: here on a snapshot of DWCP, and on what it restores from that."""
+    """etcdutl works on files: here, a DWCP snapshot and the data restored from it."""
     endpoint.etcdctl("del", "", "--from-key")  # `etcdutl hashkv` panics on any key with a lease
     endpoint.etcdctl("put", "a", "1")
     endpoint.etcdctl("snapshot", "save", tmp_path / "keys.db")

@@ -1,4 +1,4 @@
-"""gRPC: errors have etcd's codes and texts; mutated messages are never an internal error."""
+"""gRPC errors have etcd's codes and messages. Mutated messages never cause an internal error."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FINE = {
     grpc.StatusCode.OUT_OF_RANGE,
     grpc.StatusCode.UNIMPLEMENTED,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
-    grpc.StatusCode.UNKNOWN,  # of locks and elections, as in etcd
+    grpc.StatusCode.UNKNOWN,  # for locks and elections, as in etcd
 }
 
 PUT = pb.PutRequest(key=b"k", value=b"v", prev_kv=True)
@@ -64,11 +64,11 @@ SEEDS: dict[str, Message] = {
         leader=election_pb2.LeaderKey(name=b"n", key=b"n/1", rev=3, lease=1)
     ),
 }
-"""The others take empty messages; what would stand in the way of all (ACTIVATE) is not sent."""
+"""Other methods take empty messages. ACTIVATE is not sent, because it would block other calls."""
 
 
 async def call(channel: grpc.aio.Channel, name: str, data: bytes) -> tuple[grpc.StatusCode, str]:
-    """A unary call with any bytes as the message."""
+    """A unary call with arbitrary bytes as the message."""
     try:
         await channel.unary_unary(METHODS[name].path)(data, timeout=20)
     except grpc.aio.AioRpcError as error:

@@ -1,4 +1,4 @@
-"""The gateway over HTTP, its client verified by four members with real stores."""
+"""The gateway over HTTP, backed by four members with real stores."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ Found = dict[str, Any]
 
 
 class Caller:
-    """What a user of the gateway does."""
+    """Calls the gateway as a user would."""
 
     def __init__(self, http: aiohttp.ClientSession, found: Running) -> None:
         self.http = http
@@ -213,7 +213,7 @@ def test_fast_reads() -> None:
 
 
 def test_whatever_is_sent_is_never_a_500() -> None:
-    """Mutated bodies: an answer or a clear error; the gateway goes on."""
+    """A mutated body gets an answer or a clear error, and the gateway keeps running."""
     print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__name__}")
     draw = random.Random(SEED)
     bodies = [

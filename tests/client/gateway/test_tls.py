@@ -42,7 +42,7 @@ async def secured(files: TlsFiles) -> AsyncIterator[int]:
 
 
 def shown(port: int) -> bytes:
-    """The certificate on a port, DER."""
+    """The certificate served on a port, in DER format."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
@@ -80,7 +80,7 @@ def credentials_of(authority: Path, pair: TlsFiles | None) -> grpc.ChannelCreden
 
 
 async def put(port: int, authority: Path, pair: TlsFiles | None = None) -> grpc.StatusCode:
-    """Write over gRPC; how it ended."""
+    """Write over gRPC, and return the outcome."""
     credentials = credentials_of(authority, pair)
     async with grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
         call = channel.unary_unary(PUT)
@@ -132,7 +132,7 @@ def test_a_key_with_a_password_is_refused_and_nobody_is_asked_for_it(tmp_path: P
 
 @in_loop
 async def test_a_gateway_whose_client_may_read_little_is_ready() -> None:
-    """Refused is answered too: enough replicas have said so."""
+    """A refusal counts as an answer: it shows that enough replicas responded."""
     async with running() as found:
         key = found.loopback.members.client.public_key
         for access in (Access(admin=True, grants=(Grant(b"a", read=True),)), Access()):

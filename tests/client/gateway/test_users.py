@@ -64,14 +64,14 @@ class Place:
         return str(found["token"])
 
     async def put(self, key: str, token: str = "") -> tuple[int, str]:
-        """Write a key; the status and the message."""
+        """Write a key, and return the status and the message."""
         named = base64.b64encode(key.encode()).decode()
         code, found = await self.call("kv/put", token, key=named, value="")
         return code, found.get("message", "")
 
 
 def lay_down(directory: Path, loopback: Loopback, text: str) -> Path:
-    """A data directory as `dwcp up` makes it, and a file of users."""
+    """Create a data directory like that of `dwcp up`, and a user file."""
     members = loopback.members
     (directory / "clients").mkdir()
     genesis = msgspec.msgpack.encode(members.signed_genesis())

@@ -118,7 +118,7 @@ def test_progress_says_how_far_all_watches_are_and_takes_no_time(
         await found.client.put("busy", "x")
         await stream.ask(progress_request=pb.WatchProgressRequest())
         first, second = await stream.next(), await stream.next()
-        if first.watch_id == -1:  # asked before it was seen: then it is not above what was said
+        if first.watch_id == -1:  # progress came before the event, so its revision is lower
             first, second = second, first
             assert second.header.revision < first.header.revision
         assert first.events[0].kv.key == b"busy"
@@ -275,7 +275,7 @@ async def result(lines: AsyncIterator[bytes | str]) -> Any:
 
 
 def test_one_json_stream_holds_several_watches() -> None:
-    """Over a WebSocket and over a body that goes on: create, cancel, ask for progress."""
+    """Create, cancel and request progress, over a WebSocket and over a streaming body."""
     first = {"create_request": {"key": "YQ==", "watch_id": "1"}}
     second = {"create_request": {"key": "Yg==", "watch_id": "2"}}
 

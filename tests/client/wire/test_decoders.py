@@ -41,5 +41,5 @@ with ThreadPoolExecutor(4) as pool:
 
 
 def test_threads_may_use_a_new_decoder_at_the_same_time() -> None:
-    """In a process of its own, because the mistake is a segmentation fault."""
+    """Runs in a separate process, because the bug causes a segmentation fault."""
     assert subprocess.call([sys.executable, "-c", FIRST_USE], timeout=60) == 0

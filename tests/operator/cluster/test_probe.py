@@ -1,4 +1,4 @@
-"""A member that lies to the operator is not believed: an adversary behind real HTTP."""
+"""The operator does not trust a lying member. The adversary runs behind a real HTTP server."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ Handler = Callable[[web.Request], Awaitable[web.Response]]
 
 
 def ask(handler: Handler, question: Callable[[Probe], Awaitable[Any]]) -> Any:
-    """Put a question to a member that answers everything with `handler`."""
+    """Query a member that answers every request with `handler`."""
 
     async def run() -> Any:
         app = web.Application()

@@ -1,4 +1,4 @@
-"""Rights as the resource writes them, as the log holds them, and as the status shows them."""
+"""Permissions as written in the resource, stored in the log, and shown in the status."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_failure_is_tried_again_after_a_while_and_a_success_looked_at_later() 
 
 
 def test_nobody_is_asked_while_all_are_to_come() -> None:
-    """Every key is new: the first that an epoch names has no entry, and does the rest then."""
+    """All keys are new. The first client in an epoch is unrestricted, and sets up the rest then."""
     granter, new = Granter(lambda: 1.0), Clientele({"app": b"k" * 32}, frozenset())
 
     def opened(_: str) -> Client:

@@ -1,4 +1,4 @@
-"""A DWCPBackup against the stand-in of the API server: attempts, results, failures, permits."""
+"""A DWCPBackup against the fake API server: attempts, results, failures, permits."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def status(server: ApiServer) -> dict[str, Any]:
 
 
 def end(server: ApiServer, phase: str, said: str) -> None:
-    """The attempt's Pod ends."""
+    """Make the attempt's Pod exit."""
     (name,) = server.names("pods")
     pod = server.objects["pods", "shop", name]
     state = {"terminated": {"message": said, "exitCode": 0}}

@@ -1,4 +1,4 @@
-"""The operator's own authority: certificates that hold, and are renewed before their end."""
+"""The operator's built-in CA issues valid certificates and renews them before they expire."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of the resource against a small API server; members do not answer here."""
+"""Changes to the resource, against the fake API server. Members don't respond in these tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from replica.wait import in_loop
 
 
 def change(server: ApiServer, annotations: dict[str, str] | None = None, **spec: Any) -> None:
-    """Write the resource as a user does: its status stays."""
+    """Update the resource as a user would, keeping its status."""
     before = server.objects.get(("dwcpclusters", "shop", "demo"), {})
     raw = resource(**spec)
     raw["metadata"]["annotations"] = annotations or {}
@@ -52,7 +52,7 @@ def events(server: ApiServer) -> list[str]:
 
 
 def changes(server: ApiServer, mark: int) -> list[str]:
-    """Writes besides statuses and Events since `mark`."""
+    """The writes since `mark`, except for statuses and Events."""
     later = server.writes[mark:]
     return [w for w in later if "/events" not in w and not w.endswith("/status")]
 

@@ -1,4 +1,4 @@
-"""Clients that come and go, by the Secrets that are made for them; members do not answer here."""
+"""Adding and removing clients, checked through their Secrets. Members don't respond here."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Stage:
         self.clients = Clients(self.platform, self.genesis, observer)
 
     async def ask_for(self, *clients: str, **annotations: str) -> None:
-        """Write the resource, and do what a round does up to the order."""
+        """Write the resource, and run a reconcile round up to sending the order."""
         wanted = resource(clients=list(clients))
         asked = {rotation_annotation(name): value for name, value in annotations.items()}
         wanted["metadata"]["annotations"] = asked
@@ -54,7 +54,7 @@ class Stage:
         return self.platform.client_keys()[client].signer.public_key
 
     def begin_epoch(self) -> None:
-        """As if the members had carried the order out."""
+        """Simulate the members executing the order."""
         assert self.genesis.chain is not None
         record = self.genesis.chain.current
         clients = tuple(
@@ -64,7 +64,7 @@ class Stage:
         self.genesis.chain.add(CertifiedRecord(following, 0, ()))
 
     def key_in(self, secret: str) -> bytes:
-        """The public key of what a client mounts."""
+        """The public key in the Secret that a client mounts."""
         data = secrets.data_of(self.server.objects["secrets", "shop", secret])
         return Ed25519Signer(bytes.fromhex(data[secrets.CLIENT_KEY].decode().strip())).public_key
 
@@ -85,7 +85,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         assert stage.key("web") == key
         with pytest.raises(ProbeError, match="no member accepts the order"):
             await stage.clients.order(settled=True)
-        await stage.clients.order(settled=False)  # its rights come first
+        await stage.clients.order(settled=False)  # its permissions must be set first
 
         stage.begin_epoch()
         await stage.ask_for("app", "batch", "web")
@@ -95,7 +95,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
 
 @in_loop
 async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key() -> None:
-    """Once a client of the genesis, whose keys lie together, and once one that came later."""
+    """Revokes a genesis client (whose keys are stored together), then a client added later."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
         await stage.begin()

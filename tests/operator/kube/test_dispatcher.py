@@ -123,7 +123,7 @@ async def test_resources_of_which_no_event_came_are_found() -> None:
 
 @in_loop
 async def test_many_idle_clusters_share_the_rounds_of_a_second() -> None:
-    """Pending work waits no longer than with one."""
+    """Pending work waits no longer than it would with a single cluster."""
     async with asyncio.TaskGroup() as tasks:
         dispatcher = await run(Rounds(), tasks)
         assert dispatcher._spread(IDLE_S_MIN) == IDLE_S_MIN

@@ -19,13 +19,13 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Clock:
-    """Time that passes only when the test says so."""
+    """A fake clock that the test advances."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
 
     async def advance(self, seconds: float, *electors: Elector) -> None:
-        """Let time pass, and wait until these have heard from the API server again."""
+        """Advance the clock, and wait until these electors have reached the API server again."""
         self.now_s += seconds
         await until(lambda: all(e.contact_at == self.now_s for e in electors), what="an answer")
 

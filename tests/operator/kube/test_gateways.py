@@ -1,4 +1,4 @@
-"""Gateways against a small API server: made when clients can read the genesis, and taken away."""
+"""Gateways on the fake API server: created once clients can read the genesis, then removed."""
 
 from __future__ import annotations
 

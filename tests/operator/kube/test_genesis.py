@@ -134,7 +134,7 @@ async def test_a_damaged_record_stops_everything_with_a_sentence() -> None:
 
 
 def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
-    """Another epoch with these members, decided by those of the one before."""
+    """The next epoch with these members, decided by the members of the previous epoch."""
     before = chain.current
     record = msgspec.structs.replace(
         before, epoch=before.epoch + 1, members=members, previous=before.hash()
@@ -157,7 +157,7 @@ def with_key(record: EpochRecord, number: int, **changes: object) -> tuple[Membe
 
 @in_loop
 async def test_a_cluster_whose_members_had_changed_is_adopted_with_its_last_ones() -> None:
-    """Its epochs are stored with its genesis: another operator begins with the same members."""
+    """The epochs are stored with the genesis, so a new operator starts with the same members."""
     async with serving() as (server, api):
         genesis, platform = await with_keys(server, api)
         await genesis.create(IDENTITIES)

@@ -1,4 +1,4 @@
-"""Rounds against an API server that fails when the test says so; members do not answer here."""
+"""Reconcile rounds against an API server that fails on demand. Members don't respond here."""
 
 from __future__ import annotations
 
@@ -258,7 +258,7 @@ async def test_volumes_and_keys_follow_a_changed_reclaim() -> None:
 
 @in_loop
 async def test_a_lost_claim_is_not_made_anew_once_there_is_a_genesis() -> None:
-    """The claim of a cluster without genesis is: nothing was ever written to it."""
+    """Before the genesis, a lost claim is recreated, because nothing was ever written to it."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
         loop = reconciler(api, http)

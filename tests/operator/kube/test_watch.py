@@ -1,4 +1,4 @@
-"""kopf's watches, at an API server that has nothing but lists."""
+"""kopf's watches, against an API server that only serves lists."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ DOCUMENTS: dict[str, Any] = {
 
 
 async def answer(request: web.Request) -> web.StreamResponse:
-    """A document, a list, or a watch on which nothing happens."""
+    """Respond with a document, a list, or a watch without events."""
     if (found := DOCUMENTS.get(request.path)) is not None:
         return web.json_response(found)
     if "watch" in request.query:
@@ -71,7 +71,7 @@ async def answer(request: web.Request) -> web.StreamResponse:
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[str]:
-    """The server; a kubeconfig for it."""
+    """Run the server, and yield a kubeconfig for it."""
     app = web.Application()
     app.router.add_get("/{path:.*}", answer)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
@@ -93,7 +93,7 @@ async def serving() -> AsyncIterator[str]:
 def test_events_of_many_clusters_wait_for_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """kopf keeps a task for each object a while: with few of them the rest would wait in turn."""
+    """kopf keeps a task per object for a while. With a low task limit, other objects would wait."""
     kubeconfig, woken = tmp_path / "kubeconfig", set()
     monkeypatch.setenv("KUBECONFIG", str(kubeconfig))
 

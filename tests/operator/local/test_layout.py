@@ -138,7 +138,7 @@ def test_a_damaged_or_newer_cluster_file(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_beginning_can_be_repeated(tmp_path: Path) -> None:
-    """Only what `prepare` itself writes before cluster.json may lie there."""
+    """The directory may only contain the files that `prepare` writes before cluster.json."""
     make(tmp_path / "d", manifest())
     (tmp_path / "d" / "cluster.json").unlink()
     make(tmp_path / "d", manifest())

@@ -20,7 +20,7 @@ MANIFEST = load_manifest(
 
 
 class Stage:
-    """The members of a new cluster, and the lines that were told of them."""
+    """The members of a new cluster, and the messages reported about them."""
 
     def __init__(self, layout: Layout, file: ClusterFile) -> None:
         self.layout = layout

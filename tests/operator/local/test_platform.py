@@ -1,4 +1,4 @@
-"""A data directory as the reconcile loop sees it: keys, genesis, members that come and go."""
+"""A data directory as the reconcile loop sees it: keys, genesis, and membership changes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def platform_of(layout: Layout) -> LocalPlatform:
 
 
 def genesis_of(layout: Layout) -> Genesis:
-    """What a new supervisor knows."""
+    """The genesis as a new supervisor reads it."""
     genesis = Genesis(platform_of(layout))
     genesis.refresh()
     return genesis

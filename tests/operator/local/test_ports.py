@@ -18,7 +18,7 @@ def test_chosen_ports_are_different_free_and_below_the_ephemeral_range() -> None
 def test_a_port_that_somebody_listens_on_is_not_chosen() -> None:
     start = ports.choose(1)[0]
     with socket.socket() as listener:
-        # as servers do: old connections of the port may still be in TIME_WAIT
+        # like a real server: old connections on the port may still be in TIME_WAIT
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((ports.LOOPBACK, start))
         listener.listen()

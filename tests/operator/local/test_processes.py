@@ -42,7 +42,7 @@ def start(tmp_path: Path, code: str) -> MemberProcess:
 
 
 def ended(process: MemberProcess) -> int | None:
-    """Its exit code, once it has ended; psutil's own wait would take it from its parent."""
+    """Wait for the exit code. psutil's wait would reap the process before its parent could."""
     deadline = time.monotonic() + 10
     while process.running():
         assert time.monotonic() < deadline, "it did not end"
@@ -66,7 +66,7 @@ def test_signals_reach_the_process_and_only_it(tmp_path: Path) -> None:
     finally:
         kill(two.process)
         assert ended(two) == -9
-    terminate(one.process)  # gone: nothing is signalled, nothing is raised
+    terminate(one.process)  # already gone: no signal and no error
 
 
 def test_a_process_id_with_another_start_time_is_nobody_we_know() -> None:

@@ -1,4 +1,4 @@
-"""Changes of rights, from all states that a log may hold to all that a resource may ask for."""
+"""Permission changes, from every state of the log to every state that a resource can request."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SOUND = [state for state in STATES if any(map(may_administer, state.values()))]
 
 
 def carried_out(held: Rights, step: SetRights) -> dict[str, Access | None]:
-    """As the members do it."""
+    """Apply a step as the members would."""
     assert may_administer(held[step.by]), f"{step.by} may not change rights any more"
     assert held[step.client] != step.access, "nothing is ordered that is so already"
     return {**held, step.client: step.access}
@@ -59,7 +59,7 @@ def test_an_administrator_may_give_its_place_to_another() -> None:
 
 @pytest.mark.parametrize("newcomers", [{"web"}, {"batch", "web"}, {"app"}])
 def test_who_is_to_come_has_its_rights_before_and_orders_nothing(newcomers: set[str]) -> None:
-    """Before an epoch names them; then the plan leads to the end, and nobody is locked out."""
+    """New clients get permissions before they join. The plan then finishes without a lockout."""
     present = set(CLIENTS) - newcomers
     for held, wanted in itertools.product(SOUND, SOUND):
         before: dict[str, Access | None] = {**held, **dict.fromkeys(newcomers)}

@@ -1,4 +1,4 @@
-"""When a backup is due, and when one is served to the members of a cluster to be."""
+"""When a backup is due, and when a backup is served to the members of a new cluster."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ DESIRED = Desired(cluster="demo", members=NAMES, restore=True)
     [
         (None, 0, 0, None, 0),  # never tried
         (None, 1, 0, 5, None),  # taken once, and only one was asked for
-        (None, 0, 1, 4_000, 6_000),  # failed: again after 10 s
+        (None, 0, 1, 4_000, 6_000),  # failed: retry after 10 s
         (None, 0, 2, 4_000, 16_000),
         (None, 0, 40, 0, RETRY_MS_MAX),
         (3_600_000, 1, 0, 600_000, 3_000_000),
         (3_600_000, 1, 0, 3_600_001, 0),
-        (60_000, 3, 9, 0, 60_000),  # never later than the next would be
+        (60_000, 3, 9, 0, 60_000),  # never later than the next scheduled backup
     ],
 )
 def test_when_a_backup_is_due(

@@ -1,8 +1,8 @@
-"""Changes of members against a small model of the world, cut off after every prefix of every plan.
+"""Membership changes against a small model, interrupted after every prefix of every plan.
 
-The model plays replicas and the one who writes status: an order begins an epoch when it is given,
-learners catch up one look later. All states that cuts can reach are visited; from each of them the
-goal is reached, and on the way no order is given that a quorum could not carry.
+The model simulates the replicas and the status writer. An order starts an epoch immediately, and
+learners catch up one observation later. The tests visit every state that interruptions can reach.
+From each state, the planner must reach the goal without giving an order that lacks a quorum.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ def test_every_prefix_of_every_change_reaches_the_goal(start: World) -> None:
 
 
 def goal(world: World) -> World:
-    """Where uninterrupted rounds lead."""
+    """The state that uninterrupted rounds reach."""
     for _ in range(40):
         before = world
         for step in plan(world.desired(), world.observed()):

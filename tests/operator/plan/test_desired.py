@@ -67,7 +67,7 @@ def seen(*revisions: str, down: int | None = None) -> Observed:
 
 
 class Story:
-    """Rounds as the reconciler runs them: the status is all that is remembered."""
+    """Runs rounds as the reconciler does: only the status is kept between rounds."""
 
     def __init__(self) -> None:
         self.status: ClusterStatus | None = None
@@ -131,7 +131,7 @@ def test_rollback_goes_to_what_ran_before_and_does_not_start_over() -> None:
 
 
 def test_the_last_member_that_fails_takes_all_back() -> None:
-    """No Pod of the old revision is left: only the status still knows it."""
+    """No Pod of the old revision is left, so only the status still records that revision."""
     good, bad = revision_of(**GOOD), revision_of(**BAD)
     story = Story()
     story.round(cluster(**GOOD), seen(*[good] * 4))

@@ -1,4 +1,4 @@
-"""Volumes that grow, and clusters that are paused, put to sleep and woken."""
+"""Expanding volumes, and pausing, hibernating and waking clusters."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_every_volume_is_asked_to_grow() -> None:
 
 
 def test_full_disks_grow_although_nobody_votes() -> None:
-    """A cluster whose disks are full has no quorum: growth must not wait for one."""
+    """A cluster with full disks has no quorum, so volume expansion must not wait for one."""
     full = seen(*(member(name, report=None) for name in NAMES))
     grown = [s for s in plan(WANTED, full) if isinstance(s, GrowVolume)]
     assert [s.member for s in grown] == list(NAMES)
@@ -141,7 +141,7 @@ def test_a_woken_cluster_starts_all_members_as_the_resource_asks_now() -> None:
 
 
 def test_a_cluster_is_made_before_it_sleeps() -> None:
-    """Its volumes would hold nothing to wake up with."""
+    """Otherwise its volumes would have no state to resume from."""
     assert plan(ASLEEP, Observed()) == (EnsureKeys(),)
     unpublished = replace(everyone(), genesis=replace(HELD, published=False))
     assert not [s for s in plan(ASLEEP, unpublished) if isinstance(s, StopMember)]

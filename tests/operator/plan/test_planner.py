@@ -1,8 +1,8 @@
-"""The planner against a small model of the world, cut off after every prefix of every plan.
+"""The planner against a small model, interrupted after every prefix of every plan.
 
-The model keeps what would be durable (keys, record, volumes) and what would not (processes),
-and asserts on every step what must never happen. All states that cuts, deaths and slow starts
-can reach are visited; from each of them the goal is reached.
+The model tracks durable state (keys, record, volumes) and volatile state (processes), and checks
+the invariants at every step. The tests visit every state that interruptions, crashes and slow
+starts can reach. From each state, the planner must reach the goal.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Member:
     genesis: str = ""  # "", "partial" or "complete", on the volume
     running: bool = False
     shown: bool = False  # has answered since its start
-    state: bool = False  # holds the backup's state, where there is one
+    state: bool = False  # holds the backup's state, if there is a backup
 
 
 SHOWN = Member(volume=True, key=True, running=True, shown=True)
@@ -87,7 +87,7 @@ SHOWN = Member(volume=True, key=True, running=True, shown=True)
 @dataclass(frozen=True)
 class World:
     keys: bool = False
-    made: bool = False  # the record, durable
+    made: bool = False  # the record is stored durably
     signed: frozenset[int] = frozenset()
     published: bool = False
     members: tuple[Member, ...] = (Member(),) * 4
@@ -181,7 +181,7 @@ class World:
         return world.with_member(i, genesis="complete" if complete else "partial")
 
     def answers(self) -> World:
-        """Time passes: every started process answers, and takes the state that it finds."""
+        """Advance time: every started process responds and restores any available state."""
         source = Source.ABSENT if self.source is Source.ABSENT else Source.SERVING
         held = source is Source.SERVING or any(m.state for m in self.members)
         members = tuple(
@@ -193,7 +193,7 @@ class World:
         return replace(self, members=members, source=source)
 
     def slow_answers(self) -> Iterator[World]:
-        """One process answers or takes its state, the others are slow."""
+        """One process responds or restores its state, while the others are slow."""
         if self.source is Source.STARTING:
             yield replace(self, source=Source.SERVING)
         held = self.source is Source.SERVING or any(m.state for m in self.members)
@@ -204,7 +204,7 @@ class World:
                 yield self.with_member(i, state=True)
 
     def disturbed(self) -> Iterator[World]:
-        """Every fault that may happen now: a death, or the loss of what the operator kept."""
+        """Every fault that is possible now: a crash, or the loss of the operator's stored state."""
         if self.faults:
             once = replace(self, faults=self.faults - 1)
             for i, m in enumerate(self.members):
@@ -329,7 +329,7 @@ def test_two_genesis_records_are_never_chosen_between() -> None:
 
 @pytest.mark.parametrize("stopped", range(4))
 def test_no_genesis_while_one_member_is_not_seen(stopped: int) -> None:
-    """The unseen one may hold a genesis that was made before."""
+    """The unreachable member may hold an earlier genesis."""
     world = World(keys=True, members=(SHOWN,) * 4)
     assert plan(DESIRED, world.observe()) == (CreateGenesis(),)
     steps = plan(DESIRED, world.with_member(stopped, running=False, shown=False).observe())

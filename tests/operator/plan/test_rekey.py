@@ -1,4 +1,4 @@
-"""New identity keys, one member at a time: cut off anywhere, every key is changed once."""
+"""Rotating identity keys one member at a time. Each key changes once, even if interrupted."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HELD = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), publ
 
 @dataclass(frozen=True)
 class World:
-    """Who has an old key, who votes, and who holds the start of the epoch; demo-1 leads."""
+    """Which members have an old key, vote, and hold the start of the epoch. demo-1 leads."""
 
     old: tuple[str, ...] = NAMES
     epoch: int = 0
@@ -82,7 +82,7 @@ def test_every_key_is_changed_once_and_the_primary_comes_last() -> None:
 
 @pytest.mark.parametrize("down", NAMES)
 def test_no_key_changes_while_another_member_is_missing(down: str) -> None:
-    """Until the epoch begins the others must be a quorum."""
+    """Until the new epoch starts, the other members must form a quorum."""
     world = World(votes=frozenset(NAMES) - {down})
     assert not [step for step in world.steps() if isinstance(step, ChangeKey)]
     assert WaitFor(WaitReason.QUORUM, NAMES) in world.steps()

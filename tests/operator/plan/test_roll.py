@@ -1,8 +1,7 @@
-"""Rolling changes against a small model of members that run a revision, vote, lead and fail.
+"""Rolling updates against a small model of members that run a revision, vote, lead and fail.
 
-Every prefix of every plan is cut off and planned again, and members go away whenever they like:
-in no state that can be reached does the planner take away a quorum, and from every one of them it
-reaches the goal.
+Every plan is interrupted after every prefix and then replanned, and members can fail at any time.
+In every reachable state, the planner must preserve the quorum and eventually reach the goal.
 """
 
 from __future__ import annotations
@@ -51,12 +50,12 @@ class Member:
     running: bool = True
     voting: bool = True
     revision: str = OLD
-    works: bool = True  # False: it never votes, whatever it was made from
+    works: bool = True  # False: it never votes, on any revision
 
 
 @dataclass(frozen=True)
 class World:
-    """Members, and the view that those that vote are in; its primary leads."""
+    """The members, and the current view of the voting members, which determines the primary."""
 
     members: tuple[Member, ...] = (Member(),) * N
     view: int = 0
@@ -81,7 +80,7 @@ class World:
         return replace(self, members=tuple(members)).led()
 
     def led(self) -> World:
-        """A quorum that votes puts a lost primary out of its place."""
+        """Change views until the primary is a voting member, provided there is a quorum."""
         world = self
         while world.voting >= quorum(world.n) and not world.members[world.primary].voting:
             world = replace(world, view=world.view + 1)
@@ -244,7 +243,7 @@ def test_a_bad_revision_without_any_quorum_is_mended() -> None:
 
 
 def test_what_nobody_can_be_asked_about_is_not_taken_down() -> None:
-    """The operator reaches no member, but their kubelets find them ready: they may well vote."""
+    """The operator reaches no member, but the kubelets report them ready, so they may be voting."""
     observed = World().observe()
     unheard = tuple(replace(m, report=None) for m in observed.members)
     steps = plan(desired(), replace(observed, members=unheard))
@@ -311,7 +310,7 @@ def test_a_member_that_lags_is_not_back() -> None:
 
 
 def test_the_next_member_goes_when_the_one_before_has_been_ready_for_a_while() -> None:
-    """Clients and members find it under its old address as long as DNS lets them."""
+    """Clients and members keep using its old address until their DNS caches expire."""
     observed = World().changed(1, revision=NEW).observe()
     members = list(observed.members)
     for steady_for_ms, goes in ((9_999, False), (10_000, True)):

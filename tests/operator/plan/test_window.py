@@ -25,7 +25,7 @@ def at(text: str) -> int:
         (NIGHT, "2026-11-22T04:00:00", 5 * 24 + 22),
         (NIGHT, "2026-11-20T02:00:00", 24),
         (LATE, "2026-11-22T23:30:00", 0),
-        (LATE, "2026-11-23T01:59:59", 0),  # over midnight, and over the end of the week
+        (LATE, "2026-11-23T01:59:59", 0),  # crosses midnight and the end of the week
         (LATE, "2026-11-23T02:00:00", 6 * 24 + 21),
         (DAILY, "2026-11-23T02:00:00", 0),
     ],
@@ -35,7 +35,7 @@ def test_windows(opening: Opening, now: str, hours: float) -> None:
 
 
 def test_against_a_clock_that_is_walked_minute_by_minute() -> None:
-    """The arithmetic is that of the calendar: a plain walk finds the same minutes open."""
+    """Stepping through the calendar minute by minute finds the same open windows."""
     moment = datetime(2026, 2, 27, tzinfo=UTC)
     for _ in range(0, 9 * 24 * 60, 7):
         moment += timedelta(minutes=7)

@@ -17,7 +17,7 @@ CLAIM = {"claim": "backups"}
 
 
 def allows(schema: dict[str, Any], word: str, spec: dict[str, Any]) -> bool:
-    """Evaluate those rules of the spec that contain this word."""
+    """Evaluate the spec's rules that contain this word."""
     rules = [rule["rule"] for rule in schema["properties"]["spec"]["x-kubernetes-validations"]]
     cel, values = celpy.Environment(), dict.fromkeys(("self", "oldSelf"), celpy.json_to_cel(spec))
     return all(cel.program(cel.compile(rule)).evaluate(values) for rule in rules if word in rule)

@@ -40,7 +40,7 @@ def nodes(node: dict[str, Any], path: str = "") -> Iterator[tuple[str, dict[str,
 
 
 def test_the_schema_is_structural() -> None:
-    """Each node has a type, no reference or null remains, and users find a description."""
+    """Each node has a type, no references or nulls remain, and fields have descriptions."""
     for path, node in nodes(crds.schema()):
         assert "type" in node or "x-kubernetes-int-or-string" in node, path
         assert not {"$ref", "$defs", "title", "const"} & set(node), path
@@ -128,7 +128,7 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
 
 
 def test_a_growth_that_was_refused_can_be_taken_back() -> None:
-    """Else a class that does not expand would leave the resource degraded forever."""
+    """Otherwise a StorageClass that cannot expand would leave the resource degraded forever."""
     rules_of_root = crds.schema()["x-kubernetes-validations"]
     (growth,) = [r for r in rules_of_root if "oldSelf" in r["rule"]]
     assert "oldSelf.status.storageSize" in growth["rule"]

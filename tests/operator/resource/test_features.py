@@ -1,4 +1,4 @@
-"""Features on a share of the members: who has what, and that nothing else changes."""
+"""Features enabled on a fraction of the members: which members get them, with no side effects."""
 
 from __future__ import annotations
 

@@ -203,7 +203,7 @@ def test_evidence_of_one_member_is_a_claim() -> None:
 
 
 def test_the_accused_is_no_witness_against_itself() -> None:
-    """Two liars' worth of words must not be had from one liar and its victim's name."""
+    """The accused member's own report does not count toward the f+1 reports against it."""
     witness = report(evidence=(SEEN,))
     seen = observed(witness, witness, report(), report())
     assert verdicts(seen)["ByzantineFault"] == ("Unknown", "EvidenceClaimed")

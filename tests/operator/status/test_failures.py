@@ -1,4 +1,4 @@
-"""For how long members have been failing, by the status and by what has been seen since."""
+"""How long members have been failing, based on the status and on later observations."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def report(applied: int) -> Report:
 
 
 def seen(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
-    """The last `down` members do not answer; the first one lags or does not."""
+    """The last `down` members don't respond. With `lags`, the first member lags behind."""
     members = tuple(
         MemberObserved(
             name=name,

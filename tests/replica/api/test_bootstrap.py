@@ -1,4 +1,4 @@
-"""From waiting replicas to a cluster, and everything that must not become one."""
+"""Bootstrapping a cluster from waiting replicas, and the attempts that must be rejected."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_a_genesis_signed_by_all_starts_the_cluster(tmp_path: Path) -> Non
 
 @in_loop
 async def test_one_complete_genesis_reaches_all_that_signed(tmp_path: Path) -> None:
-    """The operator may die after its first complete PUT: members ask each other."""
+    """The operator may die after its first complete PUT. Members then ask each other."""
     async with Tasks(tmp_path) as cluster:
         operator, http = cluster.operator, cluster.http
         for place in cluster.places:

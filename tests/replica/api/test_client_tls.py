@@ -1,4 +1,4 @@
-"""TLS on the client port: pinned by the genesis, or vouched for by an authority of the user's."""
+"""TLS on the client port, with certificates pinned by the genesis or issued by the user's CA."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_a_client_pins_the_certificates_that_the_genesis_names(tmp_path: P
 
 @in_loop
 async def test_another_certificate_is_refused_and_counted(tmp_path: Path) -> None:
-    """Somebody stands where member 3 was: the client talks to the others only."""
+    """Member 3 presents an unexpected certificate, so the client talks only to the others."""
     cluster = tls_tasks(tmp_path)
     cluster.places[3].client_tls_files = Authority(tmp_path).issue("somebody")
     async with cluster:
@@ -74,9 +74,9 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
         genesis = await genesis_of(cluster)
         (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         cluster.client.save(tmp_path / "client.key")
-        async with Client.from_directory(tmp_path) as client:  # ca.crt lies beside them
+        async with Client.from_directory(tmp_path) as client:  # ca.crt is in the same directory
             await client.put("k", "v")
-        # and so does the admin, whose order is signed in any case
+        # the admin uses TLS too, although its order is signed anyway
         order = partial(
             order_epoch,
             genesis.record,
@@ -102,7 +102,7 @@ async def test_an_authority_of_the_users_own(tmp_path: Path) -> None:
 async def test_a_client_follows_its_authority_and_members_their_certificates(
     tmp_path: Path,
 ) -> None:
-    """cert-manager's authority changes, and no member restarts."""
+    """cert-manager's CA changes, and no member restarts."""
     old = Authority(tmp_path)
     cluster = Tasks(tmp_path)
     for place in cluster.places:
@@ -188,7 +188,7 @@ def test_files_that_do_not_fit_are_refused_at_the_start(
 
 @in_loop
 async def test_a_member_without_a_certificate_answers_probes_over_tls() -> None:
-    """A kubelet asks over https, and would restart a refused member that answers in plain."""
+    """The kubelet probes over HTTPS, and would restart a member that answers in plain HTTP."""
     app = web.Application()
     app.router.add_get("/healthz", _ok)
     runner = web.AppRunner(app)

@@ -233,7 +233,7 @@ async def test_connections_close_when_the_replica_stops(tmp_path: Path) -> None:
 
 
 def test_clients_sign_a_hello_of_their_own() -> None:
-    """The signed bytes: domain, no record, nonce, key. Clients in other languages rely on it."""
+    """Clients in other languages rely on the signed bytes: domain, no record, nonce, key."""
     hello = ServerHello(bytes(range(32)), b"k" * 32)
     expected = b"DWCP\x01\x0cclient-hello" + b"g" * 32 + bytes(32) + bytes(range(32)) + b"k" * 32
     assert client_hello_signing_bytes(b"g" * 32, hello) == expected

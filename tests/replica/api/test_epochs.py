@@ -1,4 +1,4 @@
-"""Epochs of running replicas: the admin's order, the records they show, answers after a switch."""
+"""Epochs on running replicas: admin orders, epoch records, and replies after a switch."""
 
 from __future__ import annotations
 

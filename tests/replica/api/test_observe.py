@@ -149,7 +149,7 @@ async def test_what_was_refused_is_an_error_of_its_component(tmp_path: Path) -> 
 
 @in_loop
 async def test_a_process_that_was_never_started_as_a_member_is_not_healthy(tmp_path: Path) -> None:
-    """The predecessor called it healthy, and followers at work unhealthy."""
+    """The predecessor project reported it as healthy, and working followers as unhealthy."""
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
         for place in places:
@@ -197,7 +197,7 @@ async def test_without_lies_there_is_no_evidence(tmp_path: Path) -> None:
 
 @in_loop
 async def test_a_proven_lie_is_shown_with_its_proof(tmp_path: Path) -> None:
-    """The first primary signs two entries at one place: whoever sees both can prove it."""
+    """The first primary signs two entries for one index. Anyone who sees both can prove it."""
     async with Tasks(tmp_path, liars={0: "equivocate"}) as cluster:
         honest = cluster.places[1:]
         genesis = (await cluster.operator.bootstrap(cluster.places)).record

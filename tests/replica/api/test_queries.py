@@ -1,4 +1,4 @@
-"""Reads beside the log, against real replicas."""
+"""Reads that bypass the log, against real replicas."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_each_replica_answers_from_its_own_state_without_the_log(tmp_path:
         await cluster.http.post_all(cluster.places, client.put(b"k", b"v"))
         before = await cluster.http.status(cluster.places[0])
         for place in cluster.places[1:]:
-            await cluster.stop(place)  # nothing can be agreed on now
+            await cluster.stop(place)  # no consensus is possible now
         query = client.query(READ, RangeRequest(b"none"))
         reply = await cluster.http.post(cluster.places[0], query)
         assert isinstance(reply, QueryReply)
@@ -70,7 +70,7 @@ async def test_bad_queries_are_refused_with_a_signed_reason(tmp_path: Path) -> N
             assert answer.reason == reason, answer
             assert client.checker.refuse(1, answer, query.sig) is None
             assert await cluster.http.metric(place, metric) == before + 1
-        # nor does the signature on an envelope do for a query, or the other way round
+        # an envelope's signature is not valid for a query, and vice versa
         body = msgspec.msgpack.encode(QueryBody(bytes(16), (READ,)))
         crossed = msgspec.structs.replace(good, body=body, sig=client.sign(body).sig)
         answer = await cluster.http.post(place, crossed)

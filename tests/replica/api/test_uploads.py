@@ -1,4 +1,4 @@
-"""Strangers can't fill a replica's memory with requests that they never finish."""
+"""Unauthenticated peers can't fill a replica's memory with requests that they never finish."""
 
 from __future__ import annotations
 

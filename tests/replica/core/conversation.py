@@ -1,6 +1,6 @@
-"""A cluster of engines whose messages are delivered by hand, and whose talk can be read.
+"""A cluster of engines with manual message delivery and a readable transcript.
 
-Everything persisted is durable at once; nothing moves until the test says so. Used by unit
+Persisted records are durable immediately, and nothing happens until the test says so. Used by unit
 tests and by the traces in tests/traces (command, `----`, what each replica did).
 """
 
@@ -117,7 +117,7 @@ class Conversation:
         )
         self.keys = [Keys(signer) for signer in self.signers]
         self.named = {signer.public_key: i for i, signer in enumerate(self.signers)}
-        """Whose each key is, or was."""
+        """The current or former owner of each key."""
         self.records: list[list[Record]] = [[] for _ in range(n)]
         self.executed: list[list[tuple[int, bytes]]] = [[] for _ in range(n)]
         self.due: list[deque[Entry]] = [deque() for _ in range(n)]
@@ -127,7 +127,7 @@ class Conversation:
         self.down: set[int] = set()
         self.clock_behind_ms = [0] * n
         self.next_due: Callable[[int], int | None] = lambda _stamp_ms: None
-        """From the stamp of what was executed, the agreed time that asks for an entry."""
+        """Given the last executed timestamp, the agreed time at which an entry is due."""
         self.said: list[str] = []
         self.damaged: dict[int, str] = {}
         self.sequence = 0
@@ -150,7 +150,7 @@ class Conversation:
             keys=self.keys[me],
         )
 
-    # --- what a test does ------------------------------------------------------------------------
+    # --- test actions ----------------------------------------------------------------------------
 
     def envelope(self, key: str, value: str, client: HashSigner | None = None) -> Envelope:
         """A signed envelope with one put."""
@@ -163,7 +163,7 @@ class Conversation:
         return Envelope(client.public_key, body, sig)
 
     def submit(self, member: int, key: str, value: str) -> Envelope:
-        """A client hands an envelope to one member."""
+        """Submit a client's envelope to one member."""
         envelope = self.envelope(key, value)
         self._act(member, Submit(envelope))
         return envelope
@@ -175,16 +175,16 @@ class Conversation:
             self._act(member, Received(place, message))
 
     def known_to(self, me: int) -> list[int]:
-        """The replicas that one of them knows, by its own numbers."""
+        """The replicas that a member knows, in its own numbering."""
         peers = self.replicas[me].peers
         if peers == self.genesis.members:
             return list(range(len(peers)))
         return [self.named[peer.identity] for peer in peers]
 
     def place_of(self, member: int, other: int) -> int | None:
-        """The number under which `member` knows another one."""
+        """The number by which `member` knows another replica."""
         if other >= len(self.signers):
-            return other  # a learner that the test keeps to itself
+            return other  # a learner that exists only in the test
         if len(self.named) > len(self.signers):
             record = self.replicas[other].standing().record
             mine = self.keys[other].of(record)[0].public_key
@@ -194,7 +194,7 @@ class Conversation:
         return known.index(other) if other in known else None
 
     def rekey(self, me: int) -> HashSigner:
-        """Another key for a replica, which the next record may name."""
+        """Give a replica a new key, which the next epoch record may list."""
         before = self.signers[me].public_key
         following = HashSigner(digest("following", before))
         self.verifier.know(following)
@@ -204,7 +204,7 @@ class Conversation:
         return following
 
     def join(self) -> int:
-        """A new replica, no member yet, that holds genesis; its number here."""
+        """Add a replica that has the genesis but is not a member yet. Return its number."""
         me = self.n
         self.n += 1
         self.signers.append(HashSigner(digest("member", bytes([me]))))
@@ -223,7 +223,7 @@ class Conversation:
         return me
 
     def member(self, me: int) -> Member:
-        """How a record describes a replica."""
+        """A replica's entry in an epoch record."""
         key = self.signers[me].public_key
         return Member(f"talk-{me}", key, key, f"talk-{me}:1", f"http://talk-{me}:2")
 
@@ -234,7 +234,7 @@ class Conversation:
         protocol: Protocol | None = None,
         hold: Hold = "as-is",
     ) -> AdminSwitch:
-        """The admin's order that these replicas be the members, given to one of them."""
+        """Give one replica the admin's order that makes these replicas the members."""
         record = self.replicas[to].standing().record
         unsigned = AdminSwitch(
             record.epoch,
@@ -279,22 +279,22 @@ class Conversation:
             self.deliver()
 
     def crash(self, member: int) -> None:
-        """Stop a member; its disk stays."""
+        """Stop a member, but keep its disk."""
         self.down.add(member)
 
     def restart(self, member: int) -> None:
-        """Start a member again from its disk."""
+        """Restart a member from its disk."""
         self.down.discard(member)
         self.executed[member].clear()
         self.replicas[member] = self._engine(member)
         self._act(member, Tick(self.now_ms, WALL_MS + self.now_ms))
 
     def hand_over(self, member: int, to: int | None = None) -> None:
-        """Ask a member to give the primary role up."""
+        """Ask a member to give up the primary role."""
         self._act(member, HandOver(to))
 
     def alarm(self, member: int) -> None:
-        """Give a member reason to PANIC."""
+        """Give a member a reason to PANIC."""
         self._act(member, Alarm())
 
     def wish(
@@ -305,7 +305,7 @@ class Conversation:
         *,
         patient: bool = False,
     ) -> None:
-        """The mode that was decided asks these members for a protocol."""
+        """Tell these members which protocol the decided mode prefers."""
         for member in members:
             self._act(member, Preference(protocol, at_start, patient))
 
@@ -323,7 +323,7 @@ class Conversation:
         return [value for _, value in self.executed[member]]
 
     def say_status(self) -> None:
-        """Where everyone stands."""
+        """Add each member's status to the transcript."""
         for i, replica in enumerate(self.replicas):
             s = replica.standing()
             state = "active" if s.active else "changing"
@@ -348,7 +348,7 @@ class Conversation:
             self.inbox += [(me, target, out.message) for target in targets if target != me]
         self.due[me] += ready.apply
         if self.executing[me]:
-            return  # in order: what is being executed comes first
+            return  # keep the order: the running execution finishes first
         self.executing[me] = True
         while self.due[me]:
             self._act(me, self.execute(me, self.due[me].popleft()))
@@ -369,7 +369,7 @@ class Conversation:
         return Applied(index, self.state(me) if due else None, due_ms=due_ms)
 
     def after(self, me: int, ready: Ready) -> None:
-        """An engine's other effects."""
+        """Handle an engine's other effects."""
 
     def state(self, me: int) -> bytes:
         """The digest of what a member has executed."""
@@ -531,7 +531,7 @@ def describe_event(event: object) -> str:
 
 
 def replay(text: str) -> str:
-    """Run the commands of a trace and return it with what really happened."""
+    """Run the commands of a trace, and return the trace with the actual output."""
     talk = Conversation()
     blocks: list[str] = []
     for block in text.strip().split("\n\n"):
@@ -547,7 +547,7 @@ def replay(text: str) -> str:
 
 
 def run(talk: Conversation, command: str) -> Conversation:
-    """One command of a trace."""
+    """Run one command of a trace."""
     name, *words = shlex.split(command)
     options = dict(_options(words))
     plain = [word for word in words if "=" not in word]

@@ -1,6 +1,6 @@
-"""Mutated copies of every message between members, delivered just before the message itself.
+"""Mutated copies of every message between members, delivered just before the original.
 
-The messages are those of busy runs, so that every kind is met where an engine could take it.
+The messages come from busy runs, so each kind arrives when an engine could accept it.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Interference:
         self.heard: set[str] = set()
 
     def run(self) -> None:
-        """Run until every kind has had its frames."""
+        """Run until every message kind has had its share of mutated frames."""
         brings: dict[Script, set[str]] = {script: set(KINDS) for script in SCRIPTS}
         for _ in range(RUNS_MAX):
             wanted = {kind for kind in KINDS if self.tally.room(kind) > 0}
@@ -95,19 +95,19 @@ class Interference:
         raise AssertionError(f"too rare: {self.tally.lines()}")
 
     def disturb(self, engine: Replica, sender: int, message: PeerMessage) -> None:
-        """Mutated copies of one message."""
+        """Deliver mutated copies of one message."""
         kind = type(message).__name__
         self.heard.add(kind)
         frame = encode_message(message)
         for turn in range(min(self.copies, self.tally.room(kind))):
-            if turn % 2:  # bytes, most of which then decode no more; or one field
+            if turn % 2:  # mutate either the bytes (which rarely still decode) or one field
                 changed = mutated(frame, self.draw)
             else:
                 changed = encode_message(field_mutated(message, self.draw))
             self.tally.note(kind, self.outcome(engine, sender, message, changed))
 
     def outcome(self, engine: Replica, sender: int, message: PeerMessage, frame: bytes) -> str:
-        """How the engine took a changed frame; asserts that it did nothing because of it."""
+        """Classify how the engine handled a mutated frame, and assert that it had no effect."""
         try:
             changed = decode_message(frame)
         except msgspec.DecodeError:
@@ -129,9 +129,9 @@ class Interference:
 
 
 def says_the_same(changed: PeerMessage, message: PeerMessage) -> bool:
-    """True when the change is not in what the message says, or leaves a part of it that holds.
+    """True if the mutation keeps the message's meaning, or leaves part of it valid.
 
-    Envelopes, bodies and election certificates each stand or fall by themselves.
+    Envelopes, bodies and election certificates are each validated separately.
     """
     if isinstance(changed, Forward) and isinstance(message, Forward):
         return bool(set(changed.envelopes) & set(message.envelopes))
@@ -149,7 +149,7 @@ def says_the_same(changed: PeerMessage, message: PeerMessage) -> bool:
     if isinstance(changed, Records | EpochBound) and isinstance(message, Records | EpochBound):
         genuine = {one.record.hash() for one in message.records}
         return any(one.record.hash() in genuine for one in changed.records)
-    if isinstance(changed, Fork) and isinstance(message, Fork):  # a part of it proves it too
+    if isinstance(changed, Fork) and isinstance(message, Fork):  # a prefix is also a valid proof
         shown = tuple(map(unsigned, changed.other))
         part = tuple(map(unsigned, message.other[: len(shown)]))
         return changed.first == message.first and shown == part
@@ -157,19 +157,19 @@ def says_the_same(changed: PeerMessage, message: PeerMessage) -> bool:
 
 
 def content(node: StateNode) -> tuple[object, ...]:
-    """What a node's hash covers; a value may be left out of it, and asked for by itself."""
+    """What a node's hash covers. A value may be omitted and requested separately."""
     pairs = sorted((record.key, record.hash) for record in node.records)
     return (node.place, node.children, tuple(pairs))
 
 
 def some_of(parts: tuple[object, ...], genuine: tuple[object, ...]) -> bool:
-    """Genuine parts, each once."""
+    """True if all parts are genuine and none is repeated."""
     return len(set(parts)) == len(parts) and set(parts) <= set(genuine)
 
 
 def meaning(message: PeerMessage) -> PeerMessage:
-    """What a message says: a vote names an entry by its hash, which leaves the signature of the
-    echoed header out."""
+    """Normalize a message. A vote identifies an entry by its hash, which does not cover the
+    signature of the echoed header."""
     match message:
         case Prepare() | Commit():
             return msgspec.structs.replace(message, header=unsigned(message.header))
@@ -183,7 +183,7 @@ def meaning(message: PeerMessage) -> PeerMessage:
             return msgspec.structs.replace(message, certificate=in_order(message.certificate))
         case History() if message.certificate is not None:
             return msgspec.structs.replace(message, certificate=in_order(message.certificate))
-        case Entries():  # each election certificate stands or falls by itself
+        case Entries():  # each election certificate is validated separately
             return msgspec.structs.replace(
                 message, elections=(), certificate=in_order(message.certificate)
             )
@@ -203,7 +203,7 @@ def unsigned(header: Header) -> Header:
 
 
 def observed(standing: Standing) -> Standing:
-    """All that must not change: not hints of peers, nor the size of what waits to be checked."""
+    """The state that must not change. Excludes peer hints and the size of unchecked data."""
     return msgspec.structs.replace(standing, peers={}, unchecked_bytes=0)
 
 
@@ -219,7 +219,7 @@ def answers_only(ready: Ready) -> bool:
 
 
 def cluster(hear: Hear, interval: int, protocol: Protocol = "pbft") -> Conversation:
-    """Four engines whose messages are heard; checkpoints every `interval` entries."""
+    """Four engines whose messages go to `hear`, with a checkpoint every `interval` entries."""
     talk = Conversation(interval=interval, timeout_ms=400, protocol=protocol)
     receive = talk.receive
 
@@ -267,7 +267,7 @@ def a_body_is_missing(hear: Hear) -> None:
 
 
 def elections_are_missing(hear: Hear) -> None:
-    """A member that missed two views hears statements that rest on them."""
+    """A member that missed two views receives statements that depend on them."""
     talk = cluster(hear, 100)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -289,7 +289,7 @@ def elections_are_missing(hear: Hear) -> None:
 
 
 def a_primary_equivocates(hear: Hear) -> None:
-    """Its two headers reach one member, and from there all."""
+    """Its two headers reach one member, which passes them on to all."""
     talk = cluster(hear, 4)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -307,7 +307,7 @@ def a_primary_equivocates(hear: Hear) -> None:
 
 
 def a_backup_votes_twice(hear: Hear) -> None:
-    """Its two votes reach one member, and from there all."""
+    """Its two votes reach one member, which passes them on to all."""
     talk = cluster(hear, 4)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -334,7 +334,7 @@ def a_state_is_fetched(hear: Hear) -> None:
             heard_by(sim, host, hear, heard)
         report = sim.run()
         assert report.operations == 60
-        for host in sim.hosts:  # what a member asks that has lost its state
+        for host in sim.hosts:  # the request of a member that has lost its state
             hear(host.core, (host.me + 1) % 4, FetchCheckpoint(0))
         if {"FetchState", "StateChunk", "StableCheckpoint"} <= heard:
             return
@@ -342,7 +342,7 @@ def a_state_is_fetched(hear: Hear) -> None:
 
 
 def heard_by(sim: Simulation, host: Host, hear: Hear, heard: set[str]) -> None:
-    """Hear all that this host gets."""
+    """Pass every message that this host receives to `hear`."""
     receive = host.receive
 
     def tapped(sender: bytes, frame: PeerMessage | bytes) -> None:
@@ -377,13 +377,13 @@ def raft_passes_the_lead_on(hear: Hear) -> None:
 
 
 def epochs_follow_each_other(hear: Hear) -> None:
-    """The admin orders one, members PANIC; the slot's first primary is down, or unheard."""
+    """The admin orders an epoch and members PANIC. The slot's first primary is down or cut off."""
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.wait(200)
     talk.order([0, 1, 2, 3])
     unheard(talk, 2, votes=False)
-    talk.crash(1)  # so that 2 must propose, in the next view, what it never saw
+    talk.crash(1)  # so that in the next view, member 2 must propose a value it never saw
     talk.wait(2000)
     talk.restart(1)
     talk.wait(1000)
@@ -403,7 +403,7 @@ def epochs_follow_each_other(hear: Hear) -> None:
 
 
 def unheard(talk: Conversation, member: int, *, votes: bool) -> None:
-    """Deliver what there is, but no proposal of the slot to one member, and perhaps no COMMIT."""
+    """Deliver messages, but drop slot proposals to one member, and optionally all COMMITs."""
     for _ in range(12):
         for source, target, message in talk.step():
             lost = isinstance(message, SlotProposal | Records) and target == member
@@ -413,7 +413,7 @@ def unheard(talk: Conversation, member: int, *, votes: bool) -> None:
 
 
 def a_new_member_joins(hear: Hear) -> None:
-    """It fetches two epochs that are over, and the present one."""
+    """It fetches two ended epochs and the current one."""
     talk = cluster(hear, 2)
     for turn in range(2):
         talk.submit(0, "a", str(turn))
@@ -430,7 +430,7 @@ def a_new_member_joins(hear: Hear) -> None:
 
 
 def the_clients_change(hear: Hear) -> None:
-    """The admin changes the members, and the remaining ones continue."""
+    """The admin adds a client, and the members continue."""
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -462,7 +462,7 @@ def the_settings_change(hear: Hear) -> None:
 
 
 def a_tail_is_lost(hear: Hear) -> None:
-    """Its replica asks how far epochs have come, and for another one."""
+    """The replica asks the others for the latest epoch, and then requests a new one."""
     talk = cluster(hear, 2)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -477,7 +477,7 @@ def a_tail_is_lost(hear: Hear) -> None:
 
 
 def a_view_is_begun_twice(hear: Hear) -> None:
-    """The proof reaches one member, and from there all."""
+    """The proof reaches one member, which passes it on to all."""
     talk = cluster(hear, 100)
     for value in range(3):
         talk.submit(0, "a", str(value))

@@ -2,9 +2,9 @@
 
 PYTHONPATH=tests python -m replica.core.liar_flood --seconds 600
 
-The liar is that of the simulator (sim/improvise.py). Here it speaks before every delivery, while
+The liar comes from the simulator (sim/improvise.py). Here it sends before every delivery, while
 members are cut off and restarted, epochs end and leaders change. No engine may raise, halt or
-convict an honest member, and in the end all honest members must have executed the same.
+convict an honest member, and in the end all honest members must have executed the same entries.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ BEATS_MAX = 4
 
 
 class Heckled(Stateful):
-    """A conversation in which one member improvises, as an honest one beside that."""
+    """A conversation in which one member sends improvised messages besides its honest ones."""
 
     def __init__(self, seed: int) -> None:
         self.draw = Random(f"{seed}/heckled")
@@ -56,7 +56,7 @@ class Heckled(Stateful):
 
     def _speak(self, out: Outbound) -> None:
         targets = self.honest if out.to == EVERYONE else [out.to]
-        with suppress(msgspec.DecodeError, OverflowError):  # only what the wire lets through
+        with suppress(msgspec.DecodeError, OverflowError):  # only messages that the decoder accepts
             message = decode_message(encode_message(out.message))
             self.inbox += [(self.liar, target, message) for target in targets]
 
@@ -81,12 +81,12 @@ class Heckled(Stateful):
         super().receive(member, sender, message)
 
     def deliver(self) -> None:
-        """A few rounds: while somebody heckles there is always something to hear."""
+        """Deliver only a few rounds, because the liar never lets the queue run empty."""
         for _ in range(6):
             self.deliver_once()
 
     def disturb(self) -> None:
-        """One thing that goes wrong, or is over."""
+        """Inject or heal one random fault."""
         member = self.draw.choice(self.honest)
         match self.draw.randrange(9):
             case 0:
@@ -116,7 +116,7 @@ class Heckled(Stateful):
             self.restart(member)
 
     def live(self) -> None:
-        """Be heckled, then go on."""
+        """Write under the flood and random faults, then heal the faults and expect progress."""
         self.open()
         for number in range(ROUNDS):
             self.disturb()
@@ -142,14 +142,14 @@ class Heckled(Stateful):
 
 
 class _NoWorld:
-    """The liar speaks when it is asked to, not by the clock."""
+    """A stub world: the liar sends on request, not on a timer."""
 
     def after(self, _delay_ms: int, _action: object) -> None:
-        """Never."""
+        """Ignore the timer."""
 
 
 def replay(seed: int) -> str:
-    """The command that repeats a conversation."""
+    """The command that reproduces a conversation."""
     return f"PYTHONPATH=tests python -m replica.core.liar_flood --seed {seed}"
 
 

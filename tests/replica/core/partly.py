@@ -1,7 +1,7 @@
-"""Raft messages of which a part still holds: an engine takes that part, and nothing besides.
+"""Partly valid Raft messages: an engine accepts the valid part and nothing else.
 
-A sender can put anything into unsigned fields. A changed message can still carry genuine entries
-and certificates, and a request for a vote is its sender's own. The tests compare the effect of
+A sender can put anything into unsigned fields. A mutated message can still carry genuine entries
+and certificates, and a sender chooses what its vote request says. The tests compare the effect of
 such a message with that of the genuine one, on an engine in the same state.
 """
 
@@ -19,7 +19,7 @@ from dwcp_replica.sim.fingerprint import Fingerprints
 
 
 def says_a_part(changed: PeerMessage, message: PeerMessage) -> bool:
-    """True when a part of the message holds in the changed one, or its sender may say it."""
+    """True if part of the mutated message is still valid, or its sender may legally send it."""
     if isinstance(changed, Append) and isinstance(message, Append):
         certified = product(changed.certificates, message.certificates)
         elected = {election.digest() for election in changed.elections}
@@ -34,7 +34,7 @@ def says_a_part(changed: PeerMessage, message: PeerMessage) -> bool:
 
 
 def is_part(one: Certificate, genuine: Certificate) -> bool:
-    """The same said by the same members, or some of them: each signs for itself."""
+    """True if this is the genuine certificate with a subset of its votes."""
     votes = set(one.votes)
     return votes <= set(genuine.votes) and msgspec.structs.replace(one, votes=()) == (
         msgspec.structs.replace(genuine, votes=())
@@ -42,7 +42,7 @@ def is_part(one: Certificate, genuine: Certificate) -> bool:
 
 
 def take_the_part(engine: Replica, sender: int, changed: PeerMessage, message: PeerMessage) -> None:
-    """Assert that a changed message makes an engine do nothing that it must not."""
+    """Assert that a mutated message does not make an engine do anything forbidden."""
     part = copy.deepcopy(engine)
     before = part.standing()
     did = part.step(Received(sender, changed))
@@ -67,7 +67,7 @@ def take_the_part(engine: Replica, sender: int, changed: PeerMessage, message: P
 
 
 def binds_what_was_shown(engine: Replica, request: VoteRequest, record: TermRecord) -> None:
-    """A vote that was given is for the term and the log that the candidate has shown."""
+    """Assert that a granted vote is for the term and the log that the candidate presented."""
     assert not request.pre, "a question binds nobody"
     assert record.term == request.term, request
     vote = record.vote

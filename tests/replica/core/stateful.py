@@ -1,4 +1,4 @@
-"""Engines with a real store each, whose states are saved, cut off below, and fetched."""
+"""Engines with real stores, to test saving state, compacting the log and fetching state."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from replica.core.conversation import WALL_MS, Conversation
 
 
 class Stateful(Conversation):
-    """A conversation whose members keep what they execute, and forget the log below it."""
+    """A conversation whose members store what they execute, and compact the log below it."""
 
     def __init__(
         self, n: int = 4, interval: int = 2, timeout_ms: int = 400, protocol: Protocol = "pbft"
@@ -56,7 +56,7 @@ class Stateful(Conversation):
         self.checkpoints[me].stable(replica.stable_index)
         return replica
 
-    # --- what a test does ------------------------------------------------------------------------
+    # --- test actions ----------------------------------------------------------------------------
 
     def open(self) -> None:
         """The client opens session 1."""
@@ -74,7 +74,7 @@ class Stateful(Conversation):
         self.order(self.seal(body))
 
     def write_to(self, member: int) -> None:
-        """A put that only this member hears of; its sequence number is used again."""
+        """Send a put to this member only. Its sequence number is reused."""
         body = EnvelopeBody(1, self.sequence + 1, self.sequence, (PutRequest(b"lost"),))
         self._act(member, Submit(self.seal(body)))
 
@@ -84,7 +84,7 @@ class Stateful(Conversation):
         return Envelope(self.client.public_key, data, sig)
 
     def order(self, envelope: Envelope) -> None:
-        """Hand an envelope to a member that can pass it on, and deliver what follows."""
+        """Submit an envelope to a connected member, and deliver the resulting messages."""
         cut = {member for pair in self.cut for member in pair if len(self.cut) > 1}
         alone = {m for m in cut if all((m, o) in self.cut for o in range(self.n) if o != m)}
         taker = next(m for m in range(self.n) if m not in self.down | alone)
@@ -92,7 +92,7 @@ class Stateful(Conversation):
         self.deliver()
 
     def crash(self, member: int) -> None:
-        """Stop a member; its disk stays, with the state that it had committed."""
+        """Stop a member, but keep its disk and the state that it had committed."""
         super().crash(member)
         held = self.stores[member].held
         assert isinstance(held, MemoryRecords)
@@ -103,7 +103,7 @@ class Stateful(Conversation):
         return [self.stores[member].digest() for member in range(self.n)]
 
     def of(self, member: int, kind: type[Event]) -> list[Event]:
-        """What a member's engine has said of one kind."""
+        """The events of one kind that a member's engine has emitted."""
         return [event for who, event in self.events if who == member and isinstance(event, kind)]
 
     # --- effects ---------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ class Stateful(Conversation):
 def left_behind(
     keys: int = 600, entries: int = 12, changed: int = 5, timeout_ms: int = 4000
 ) -> Stateful:
-    """Member 3 is away while the others write much and cut their logs; then it hears them again."""
+    """Member 3 is away while the others write a lot and compact their logs. Then it returns."""
     talk = Stateful(timeout_ms=timeout_ms)
     talk.open()
     for start in range(0, keys, 100):

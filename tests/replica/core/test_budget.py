@@ -60,7 +60,7 @@ def test_messages_of_a_later_view_cost_nothing_while_they_wait() -> None:
 
 
 def test_bodies_that_were_asked_for_are_bounded_in_bytes() -> None:
-    """A liar shows headers without end, is asked for their bodies, and gives them."""
+    """A liar sends endless headers, and supplies their bodies when asked."""
     talk = Conversation()
     core = talk.replicas[1]._core
     for number in range(20):
@@ -72,7 +72,7 @@ def test_bodies_that_were_asked_for_are_bounded_in_bytes() -> None:
 
 
 def test_proposals_ahead_of_the_log_are_bounded_in_bytes() -> None:
-    """The primary's own signature holds, and each proposal lacks the one before."""
+    """The primary's signatures are valid, but each proposal's predecessor is missing."""
     talk = Conversation()
     scope = talk.replicas[1]._core.membership.scope
     for index in range(2, 9):

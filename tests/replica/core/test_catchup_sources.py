@@ -1,4 +1,4 @@
-"""What a member that hangs or lies may cost a replica that fetches entries."""
+"""How much a hanging or lying member can slow down a replica that fetches entries."""
 
 from __future__ import annotations
 

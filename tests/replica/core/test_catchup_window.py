@@ -1,4 +1,4 @@
-"""What catch-up may bring: never more than a replica can show in a SEAL or a VIEW-CHANGE."""
+"""Catch-up must never bring more entries than fit in a SEAL or a VIEW-CHANGE."""
 
 from __future__ import annotations
 

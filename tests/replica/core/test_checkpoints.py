@@ -21,7 +21,7 @@ def vote(talk: Conversation, member: int, state: bytes, index: int) -> Checkpoin
 
 
 def executed_two() -> Conversation:
-    """Two entries are final everywhere, and nobody has heard a checkpoint vote yet."""
+    """Two entries are final everywhere, and no checkpoint vote has been delivered yet."""
     talk = Conversation(interval=2)
     for key in "ab":
         talk.submit(0, key, "1")

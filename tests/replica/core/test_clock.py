@@ -1,4 +1,4 @@
-"""The engine's clock leaves out the time in which nobody listens, within bounds."""
+"""The engine's clock excludes time in which the process was not listening, up to a limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_process_that_is_always_late_waits_at_most_a_third_longer() -> None:
 
 @given(st.lists(st.tuples(SECONDS, st.floats(-1, 1) | SECONDS), min_size=1, max_size=50))
 def test_time_never_goes_back_and_lags_within_bounds(looks: list[tuple[float, float]]) -> None:
-    """Looks in any order with any delay; `due` may lie before the look that it follows."""
+    """Clock readings with arbitrary delays. `due` may be earlier than the previous reading."""
     clock, start_s = ListeningClock(), 1000.0
     told = [clock.advance(start_s, start_s)]
     real = [start_s]

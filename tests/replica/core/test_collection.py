@@ -53,7 +53,7 @@ def started(talk: Stateful, member: int, records: list[Record]) -> Core:
 
 
 def promises(core: Core) -> tuple[object, ...]:
-    """What a member must find again, but for how far down its log reaches."""
+    """The state that must survive a restart, except for the index at which the log starts."""
     low = core.low
     return (
         core.view,
@@ -72,7 +72,7 @@ def promises(core: Core) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("member", range(4))
 def test_every_torn_beginning_of_a_new_log_keeps_all_promises(member: int) -> None:
-    """The log's new beginning is written behind the old records; a crash may keep any part."""
+    """A compacted log's first records follow the old ones. A crash may keep any prefix."""
     talk = busy_life()
     assert len(set(talk.digests())) == 1
     old = talk.records[member]
@@ -88,7 +88,7 @@ def test_every_torn_beginning_of_a_new_log_keeps_all_promises(member: int) -> No
 
 @pytest.mark.parametrize("member", range(4))
 def test_a_torn_beginning_keeps_all_promises_in_a_later_epoch(member: int) -> None:
-    """The new beginning names the epoch again, which must not undo what was signed in it."""
+    """The compacted log repeats the epoch record, which must not undo what was signed since."""
     talk = busy_life()
     Conversation.order(talk, [0, 1, 2, 3])
     talk.wait(1500)
@@ -150,7 +150,7 @@ def test_elections_of_terms_that_are_gone_go_too() -> None:
 
 
 def test_nothing_is_cut_that_a_restart_needs() -> None:
-    """The state on disk stays behind: entries above it stay, however stable they are."""
+    """The state on disk lags. Entries above it are kept, even if they are stable."""
     talk = Stateful(interval=2)
     talk.open()
     held = talk.stores[1].held
@@ -177,7 +177,7 @@ def test_a_restart_executes_what_was_not_saved() -> None:
 
 
 def test_a_restarted_engine_votes_for_its_checkpoint_again() -> None:
-    """All stopped before any heard the others' votes: the checkpoint still becomes stable."""
+    """All stopped before receiving each other's votes. The checkpoint still becomes stable."""
     talk = Stateful(interval=2)
     talk.open()
     talk.put(0, 1)

@@ -15,7 +15,7 @@ LEASE_MS = 500
 
 
 def talk_with_lease() -> Conversation:
-    """A put makes a lease of 500 ms, which the first entry from then on ends."""
+    """A put creates a 500 ms lease. The first entry after that time expires it."""
     talk = Conversation()
     due_ms = WALL_MS + talk.now_ms + LEASE_MS
     talk.next_due = lambda stamp_ms: due_ms if stamp_ms < due_ms else None
@@ -45,7 +45,7 @@ def empty_entry(talk: Conversation, index: int, prev: bytes, stamp_ms: int) -> P
 
 
 def test_a_liar_can_not_fill_the_log_with_nothing() -> None:
-    """Empty entries before anything is due, or at once after another one, are refused."""
+    """An empty entry is refused if nothing is due, or if it comes right after another one."""
     talk = talk_with_lease()
     core = talk.replicas[1]._core
     tip = core.log.tip
@@ -63,7 +63,7 @@ def test_a_liar_can_not_fill_the_log_with_nothing() -> None:
 
 
 def test_a_primary_that_lets_time_pass_is_replaced() -> None:
-    """Its clock stands still: the others wait as long as clocks may differ, and a timeout."""
+    """Its clock stands still. The others wait for the allowed clock skew plus a timeout."""
     talk = talk_with_lease()
     skew_ms = talk.genesis.parameters.max_clock_skew_ms
     talk.clock_behind_ms[0] = 10 * skew_ms

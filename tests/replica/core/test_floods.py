@@ -1,4 +1,4 @@
-"""What one member can make another hold, send or write: everything from a peer has a bound."""
+"""Limits on how much one member can make another store, send or write."""
 
 from __future__ import annotations
 
@@ -26,9 +26,8 @@ from replica.core.pbft.test_view_start import Stage
 
 
 def test_names_of_elections_do_not_pile_up() -> None:
-    """A VIEW-CHANGE may name up to 64 unknown election certificates. All names are kept in
-    `elections_wanted`, forever; the liar repeats it with new names as often as it likes.
-    """
+    """Regression test. A VIEW-CHANGE may name up to 64 unknown election certificates. The names
+    used to stay in `elections_wanted` forever, and a liar could keep sending new ones."""
     stage = Stage(liar=0)
     for number in range(200):
         refs = tuple(
@@ -42,10 +41,9 @@ def test_names_of_elections_do_not_pile_up() -> None:
 
 
 def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
-    """A primary can form many valid election certificates for its view, since its own VIEW-CHANGE
-    is what it likes. Each that it shows in a NEW-VIEW is verified, kept in memory and written to
-    the log, even where the NEW-VIEW itself is refused; nothing is ever forgotten.
-    """
+    """Regression test. A primary can form many valid election certificates for its view by varying
+    its own VIEW-CHANGE. Each one that it sent in a NEW-VIEW was verified, kept in memory and
+    written to the log permanently, even if the NEW-VIEW was refused."""
     stage = Stage(liar=1, timeout_ms=4000)
     for value in range(10):
         stage.submit(0, "k", str(value))
@@ -66,14 +64,13 @@ def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
 
 
 def test_a_forward_fits_a_frame() -> None:
-    """A backup forwards up to 256 waiting requests in one message. A dozen large ones make a frame
-    over the limit, which the sender drops: the primary never hears of any of them, and the backup
-    gives up one working primary after the other.
-    """
+    """Regression test. A backup forwards up to 256 waiting requests in one message. A dozen large
+    ones exceeded the frame limit, so the sender dropped the frame. The primary never got the
+    requests, and the backup abandoned one working primary after another."""
     talk = Conversation()
     for number in range(12):
         talk.submit(1, f"k{number}", "x" * 1_500_000)
-    talk.step()  # the single forwards are lost
+    talk.step()  # the individual forwards are lost
     longest = 0
     for _ in range(8):
         talk.now_ms += 50
@@ -85,7 +82,7 @@ def test_a_forward_fits_a_frame() -> None:
 
 
 class Slow(Conversation):
-    """A conversation over links with a delay, one way, in ms."""
+    """A conversation over links with a one-way delay, in ms."""
 
     delay_ms = 0
 
@@ -100,10 +97,9 @@ class Slow(Conversation):
 
 
 def test_catch_up_works_over_a_long_way() -> None:
-    """An answer counts only if it comes from the peer that was asked last, and after 500 ms another
-    is asked. Over 400 ms one way (or a 4 MiB answer over 50 Mbit/s) every answer comes after that,
-    is refused as "not-asked", and the replica never catches up.
-    """
+    """Regression test. An answer counted only if it came from the last peer asked, and another peer
+    is asked after 500 ms. With 400 ms one way (or a 4 MiB answer at 50 Mbit/s), every answer came
+    too late and was refused as "not-asked", so the replica never caught up."""
     talk = Slow(timeout_ms=2000)
     talk.isolate(3)
     for value in range(5):
@@ -118,9 +114,8 @@ def test_catch_up_works_over_a_long_way() -> None:
 
 
 def test_questions_are_not_answered_without_a_limit() -> None:
-    """Forty bytes of FETCH are answered with up to 4 MiB, and fifty of STATUS with a NEW-VIEW, as
-    often as they come: a liar with a modest link keeps an honest replica's loop and uplink busy.
-    """
+    """A 40-byte FETCH is answered with up to 4 MiB, and a 50-byte STATUS with a NEW-VIEW. Without a
+    rate limit, a liar on a slow link could saturate an honest replica's event loop and uplink."""
     talk = Conversation()
     talk.hand_over(0)
     talk.deliver()
@@ -135,8 +130,8 @@ def test_questions_are_not_answered_without_a_limit() -> None:
 
 
 def test_answers_that_bring_nothing_are_not_asked_for_again_at_once() -> None:
-    """A member claims a stable checkpoint that it does not have, and shows what is known (run
-    43895082): each answer would be the next question's cause."""
+    """A member claims a stable checkpoint that it does not have, and answers with known data (run
+    43895082). Each answer used to trigger the next request."""
     talk = Conversation(interval=100)
     for value in range(3):
         talk.submit(0, "a", str(value))

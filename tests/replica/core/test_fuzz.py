@@ -37,9 +37,9 @@ QUESTIONS = {
     "Status",
 }
 QUESTIONS |= {"FetchValue", "FetchHistory", "FetchEpoch", "EpochBound"}
-"""Changed, they are questions again, or hints that nobody believes."""
+"""When mutated, these are still valid requests, or hints that nobody trusts."""
 FOLLOWED = {"Records", "Panics", "SwitchProof"}
-"""A replica that has followed them ignores them. tests/replica/core/epochs forges them."""
+"""A replica ignores these once it has acted on them. tests/replica/core/epochs forges them."""
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ def test_mutated_frames_change_nothing() -> None:
 
 
 def test_kinds_that_occur_in_no_life_are_refused() -> None:
-    """A kind that is new in the union must be mutated, or be of no use to anybody."""
+    """A new message kind must either be fuzzed or always be refused."""
     for kind in get_args(PeerMessage):
         if kind.__name__ in KINDS:
             continue
@@ -81,7 +81,7 @@ def test_every_kind_is_heard_in_some_life() -> None:
 
 
 def any_term_is_believed(patches: Patches) -> None:
-    """A follower takes over the term that an APPEND names."""
+    """Planted bug: a follower adopts any term that an APPEND names."""
     proper = follower_role.on_append
 
     def on_append(core: Core, sender: int, message: Append) -> None:
@@ -94,7 +94,7 @@ def any_term_is_believed(patches: Patches) -> None:
 
 @pytest.mark.parametrize("plant", [any_term_is_believed, vote_without_log_check])
 def test_what_a_part_of_a_message_does_is_looked_at(plant: Callable[[Patches], None]) -> None:
-    """An APPEND keeps an entry under another term; a request for a vote shows less of a log."""
+    """Planted bugs are caught: an APPEND with a changed term, a vote request with a shorter log."""
     interference = Interference(Tally(400), Random(1))
     patches = Patches()
     plant(patches)

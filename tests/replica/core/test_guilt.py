@@ -1,4 +1,4 @@
-"""No honest member signs two statements that convict it, whatever one liar shows it."""
+"""No honest member signs two statements that convict it, whatever one liar sends it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LIAR = 0
 class TwoChains:
     """The first leader lies: member 3 has voted for one chain, the others for another.
 
-    The others hold a stable checkpoint below the last place that member 3 has voted on.
+    The others hold a stable checkpoint below the last index that member 3 has voted on.
     """
 
     def __init__(self, protocol: Protocol, entries: int = 6) -> None:
@@ -74,7 +74,7 @@ class TwoChains:
                 self.tell(Append(0, 1, at, term, header.prev, (entry,), (), (), 0))
 
     def tell(self, message: PeerMessage, sender: int = LIAR) -> None:
-        """Hand member 3 a message of the liar."""
+        """Deliver a message from the liar to member 3."""
         self.talk._act(VICTIM, Received(sender, message))
 
     def checkpoint(self, index: int) -> StableCheckpoint:
@@ -84,7 +84,7 @@ class TwoChains:
         return StableCheckpoint(core.checkpoints[index], body)
 
     def entries(self) -> Entries:
-        """All that is final among the others, with its certificate."""
+        """All entries that are final on the other members, with their certificate."""
         final = self.talk.replicas[1]._core.final_certificate
         assert final is not None
         return Entries(tuple(self.agreed[: final.header.index]), (), final, ())
@@ -100,7 +100,7 @@ def proposed(talk: Stateful) -> Iterator[Entry]:
 
 
 def votes(talk: Stateful, member: int) -> Iterator[tuple[tuple[object, ...], bytes]]:
-    """What a member has ever voted for, by place."""
+    """Everything that a member has ever voted for, by log position."""
     for sender, _, message in talk.sent:
         if sender == member and isinstance(message, Prepare | Commit | CheckpointVote):
             header = message.header
@@ -140,7 +140,7 @@ def test_what_others_agreed_on_does_not_make_a_member_vote_twice(
 
 
 def test_a_restart_after_a_state_transfer_stays_in_the_view() -> None:
-    """Its first entry lies below the log then. To enter the view twice is to vote in it twice."""
+    """The view's first entry is no longer in the log. Entering it again would mean voting twice."""
     talk = Stateful(timeout_ms=4000)
     talk.open()
     talk.hand_over(0)

@@ -7,12 +7,11 @@ from replica.core.test_floods import Slow
 
 
 def test_a_long_queue_costs_no_view() -> None:
-    """Two hundred requests of 300 kB (60 MB, within one client's bounds) need some thirty entries;
-    150 ms one way, four entries in flight. The last ones wait longer than the time-out of 2 s, but
-    the primary never rests: it is given up, and so is the next one, as long as the load lasts.
-    (Castro and Liskov 1999, 4.4: a backup's timer starts again when the request that it ran for
-    was executed, and then runs for another one that waits.)
-    """
+    """Regression test. 200 requests of 300 kB (60 MB, within one client's limits) need about 30
+    entries, with 150 ms one way and four entries in flight. The last requests wait longer than the
+    2 s timeout although the primary is always busy. It used to be replaced, and so was each
+    successor. (Castro and Liskov 1999, 4.4: when the request that a backup's timer ran for is
+    executed, the timer restarts for another waiting request.)"""
     talk = Slow(timeout_ms=2000)
     talk.delay_ms = 150
     for number in range(200):

@@ -1,4 +1,4 @@
-"""A replica with a damaged log tail signs nothing, but learns, and never stops the others."""
+"""A replica with a damaged log tail signs nothing, follows the log, and never blocks others."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ UNSIGNED = Status | Fetch | FetchBodies | FetchElections | Forward | FetchEpoch 
 
 
 def muted(talk: Conversation, member: int) -> None:
-    """Start a member again that had to drop its log's tail."""
+    """Restart a member that had to drop the tail of its log."""
     talk.replicas[member] = Replica(
         genesis=talk.genesis,
         me=member,
@@ -34,7 +34,7 @@ def test_it_learns_and_signs_nothing() -> None:
     said = []
     receive = talk.receive
     talk.receive = lambda m, s, msg: (said.append((s, msg)), receive(m, s, msg))[1]  # type: ignore[func-returns-value, misc]
-    talk.cut.add((3, 1))  # so that no quorum tells it how far epochs have come
+    talk.cut.add((3, 1))  # so that no quorum can tell it the latest epoch
     talk.submit(0, "b", "2")
     talk.wait(2000)
     assert talk.values(3) == [b"1", b"2"]

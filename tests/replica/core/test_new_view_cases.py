@@ -44,15 +44,15 @@ def branch(base: Point, places: Places) -> Branch:
 
 
 def stable(seq: int) -> Point:
-    """The place of a checkpoint; nothing below it takes part."""
+    """The position of a checkpoint. Entries below it are ignored."""
     return Point(seq, digest("checkpoint", b"%d" % seq), 0) if seq else START
 
 
 def start_of(
     shown: Iterable[tuple[Places, Places]], checkpoints: list[int], highest: int
 ) -> Branch:
-    """What `recover` makes of (log, certified) pairs. All of them begin at the highest checkpoint,
-    which is what a replica that lags behind it shows once it has caught up."""
+    """The result of `recover` for (log, certified) pairs. All logs begin at the highest checkpoint,
+    as a lagging replica's log does once it has caught up."""
     base = stable(highest)
     statements = []
     for (log, certified), seq in zip(shown, checkpoints, strict=True):
@@ -64,7 +64,7 @@ def start_of(
 
 
 def holds(start: Branch, kept: dict[int, str]) -> None:
-    """The start has these batches at their places."""
+    """The start must have these batches at their positions."""
     found = {header.index: header.batch for header in start.headers}
     assert {seq: found.get(seq) for seq in kept} == {s: digest(b) for s, b in kept.items()}
 
@@ -104,7 +104,7 @@ def test_signed_cases(conformance: Path) -> None:
 
 
 def counted_case(case: dict[str, Any]) -> None:
-    """Where the claims are such as certificates could prove, we keep at least as much."""
+    """If certificates could prove the claims, we keep at least as much as the case does."""
     if case["op"] == "select_checkpoint":
         raise NotAChainError(
             "our checkpoints are shown with a certificate, not by counting holders"
@@ -131,7 +131,7 @@ def counted_case(case: dict[str, Any]) -> None:
 
 
 def latest(entries: list[dict[str, Any]]) -> Places:
-    """The batch of the highest view for each number, told by the view that first proposed it."""
+    """For each number, the highest view's batch, labeled with the view that first proposed it."""
     by_view = sorted(entries, key=lambda entry: entry["view"])
     return {entry["seq"]: (entry["orig_view"], entry["digest"]) for entry in by_view}
 

@@ -9,10 +9,9 @@ from replica.core.pbft.test_view_start import Stage
 
 
 def test_a_primary_can_not_fill_the_log_with_old_requests() -> None:
-    """Every replica stores each entry forever. A lying primary proposes an envelope that was
-    executed long ago in entry after entry, 3.5 MB each if it likes, at the speed of the network;
-    its signature still holds, so that all honest members vote for it and keep it.
-    """
+    """Every replica stores each entry. A lying primary could propose an envelope that was executed
+    long ago in entry after entry, at 3.5 MB each and at network speed. The signature is still
+    valid, so without a check all honest members would vote for it and store it."""
     stage = Stage(liar=0)
     envelope = stage.envelope("a", "1")
     prev = stage.genesis.start_hash

@@ -9,9 +9,8 @@ POOL_BYTES_MAX = 512 * 1024 * 1024
 
 
 def test_the_pool_is_bounded_in_bytes() -> None:
-    """The pool takes 4096 requests, 1024 of one client, of 1.5 MiB each: 6 GiB in all, 1.5 GiB by
-    one client (or by a liar that forwards old envelopes of that client).
-    """
+    """The pool takes 4096 requests (1024 per client) of 1.5 MiB each. Without a byte limit that is
+    6 GiB, or 1.5 GiB from one client (or from a liar that forwards that client's old envelopes)."""
     pool = RequestPool()
     body = bytes(MAX_ENVELOPE_BYTES)
     taken = 0

@@ -13,7 +13,7 @@ from replica.core.conversation import genesis
 
 
 def shares_an_honest_member(n: int, votes: int) -> bool:
-    """The dumb twin: every two sets of voters, counted out."""
+    """Brute-force reference: compare the sets of voters by enumerating them."""
     sets = list(combinations(range(n), votes))
     first = sets[0]
     return all(len(set(first) & set(other)) > faults(n) for other in sets)
@@ -53,7 +53,7 @@ def test_independent_cases(conformance: Path) -> None:
         if kind in ("quorum", "quorum_arithmetic"):
             assert quorum(n) == case["min_safe_quorum"], case["id"]
         if kind == "role_quorums":
-            # that project asks n - f of everything: the same where n = 3f + 1, more elsewhere
+            # that project always requires n - f: the same as ours if n = 3f + 1, otherwise more
             assert quorum(n) <= case["commit"] == case["view_change"] == n - faults(n), case["id"]
             assert (quorum(n) == case["commit"]) == (n % 3 == 1), case["id"]
         checked += 1
@@ -62,14 +62,14 @@ def test_independent_cases(conformance: Path) -> None:
 
 
 def test_majorities_from_independent_cases(conformance: Path) -> None:
-    """What a majority has acknowledged, and whether a vote is decided, by `quorum` alone."""
+    """Compute the majority's acknowledged index and the vote result from `quorum` alone."""
     checked, joint = 0, 0
     for line in (conformance / "raft_quorum" / "quorum.jsonl").read_text().splitlines():
         case = json.loads(line)
         halves = [set(case["voters"]), set(case.get("voters_joint") or case["voters"])]
         voters = halves[0] or halves[1]
         if not voters or (halves[1] or voters) != voters:
-            joint += 1  # ours are whole sets: members change by the next epoch, never jointly
+            joint += 1  # we have no joint consensus: the next epoch replaces the whole set
             continue
         enough = quorum(len(voters), "Crash")
         if case["op"] == "committed_index":
@@ -87,8 +87,8 @@ def test_majorities_from_independent_cases(conformance: Path) -> None:
 
 
 def test_joint_changes_are_listed_and_not_run(conformance: Path) -> None:
-    """Members change as a whole set with the next epoch: there is no joint phase to compare, and
-    no change of one voter at a time inside an epoch. A case of another kind would be for us."""
+    """Each epoch replaces the whole member set, so there is no joint phase and no single-voter
+    change to compare. A case of any other kind would apply to us, and must be run."""
     replaced = {"simple", "enter_joint", "leave_joint"}
     for line in (conformance / "raft_confchange" / "confchange.jsonl").read_text().splitlines():
         case = json.loads(line)

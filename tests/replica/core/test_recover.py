@@ -45,7 +45,7 @@ def test_the_term_beats_the_length() -> None:
 
 
 def test_a_certificate_of_the_term_beats_the_length() -> None:
-    """A liar shows a longer branch; the certified one stays."""
+    """A liar presents a longer branch, but the certified one wins."""
     long_lie = chain((1, "a"), (1, "c"), (1, "d"), (1, "e"))
     assert recover([said(long_lie), said(AB, cc=AB), said(A)]).tip == AB.tip
 
@@ -55,7 +55,7 @@ def test_a_certificate_of_an_older_term_does_not_beat_the_term() -> None:
 
 
 def test_what_extends_the_certificate_is_kept() -> None:
-    """Beyond the certificate the longest chain counts: an entry may be prepared elsewhere."""
+    """Beyond the certificate the longest chain wins, since an entry may be prepared elsewhere."""
     assert recover([said(AB), said(A, cc=A), said(A)]).tip == AB.tip
 
 

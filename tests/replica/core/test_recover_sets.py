@@ -1,7 +1,7 @@
-"""Whichever quorum of SEALs comes together, the start history holds what had been promised.
+"""For any quorum of SEALs, the recovered start contains everything that was promised.
 
-A small history is drawn: terms begin where a quorum's statements say, leaders propose, members ack,
-certificates form. f members lie: they vote for everything, their terms may have two chains, and
+A small history is generated: terms start from a quorum's statements, leaders propose, members ack,
+and certificates form. f members lie: they vote for everything, their terms may have two chains, and
 their SEALs show any chain that they could have signed. Then every quorum of SEALs is recovered.
 """
 
@@ -58,7 +58,7 @@ class Term:
 
 
 class Model:
-    """Members 0 to f-1 lie; the others keep the rules of epochs.md."""
+    """Members 0 to f-1 lie. The others follow the rules of epochs.md."""
 
     def __init__(self, n: int, draw: st.DrawFn) -> None:
         self.n, self.f, self.q = n, (n - 1) // 3, quorum(n)
@@ -73,7 +73,7 @@ class Model:
         return self.draw(st.integers(0, upto))
 
     def begin(self, term: int) -> None:
-        """A quorum gives the terms below up; what it states is where this one starts."""
+        """A quorum abandons the earlier terms. Its statements determine where this term starts."""
         lies = bool(self.pick(1))
         liars = self.pick(self.f)
         asking = list(self.draw(st.permutations(list(self.honest))))[: self.q - liars]
@@ -89,7 +89,7 @@ class Model:
             self.honest[m].term = term
 
     def ack(self, term: int) -> None:
-        """Each honest member may take a part of one chain of the term over."""
+        """Each honest member may adopt a prefix of one of the term's chains."""
         chains = self.terms[term].chains
         for member in self.honest.values():
             if member.term > term or not self.pick(4):
@@ -124,7 +124,7 @@ class Model:
         return held is not None and point.index <= held.tip.index and held.contains(point)
 
     def lie(self) -> Statement:
-        """Any chain that some leader signed, or that a lying one signs now; any certificate."""
+        """Any chain that a leader has signed or a lying leader signs now, with any certificate."""
         known = [EMPTY, *(chain for term in self.terms.values() for chain in term.chains)]
         for number, term in self.terms.items():
             if term.leader_lies:

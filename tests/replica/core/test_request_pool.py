@@ -14,7 +14,7 @@ def envelope(client: int, number: int, size: int = 10) -> Envelope:
 
 
 def test_clients_are_served_in_turn() -> None:
-    """A flood of one client does not keep another waiting."""
+    """One client's flood does not keep another client waiting."""
     pool = RequestPool()
     flood = [envelope(1, i) for i in range(50)]
     for e in flood:
@@ -73,7 +73,7 @@ def test_a_batch_is_bounded_by_bytes_but_never_empty() -> None:
 
 
 def test_the_clock_runs_for_one_request_at_a_time() -> None:
-    """A queue that moves is no reason to give a primary up; one that is passed over is."""
+    """A moving queue is no reason to replace a primary, but a skipped request is."""
     pool = RequestPool()
     assert pool.oldest_ms() is None
     first, second, third = (envelope(1, i) for i in range(3))

@@ -1,4 +1,4 @@
-"""A group of records that a process crash has cut short ("harmless": nothing of it was sent)."""
+"""A group of records torn by a process crash ("harmless", because none of it was sent)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from replica.core.pbft.test_view_start import Stage, final_among_2_and_3, two_st
 
 
 def torn_catch_up(stage: Stage) -> None:
-    """Member 0 takes what is final from member 2, and dies before its last record is written."""
+    """Member 0 fetches final entries from member 2, and dies before writing its last record."""
     stage.step()
     for _ in range(50):
         stage.now_ms += 50
@@ -31,10 +31,9 @@ def torn_catch_up(stage: Stage) -> None:
 
 
 def test_a_torn_group_does_not_make_a_member_vote_twice() -> None:
-    """Catch-up dropped entries of the present view, for which the member had voted, so it leaves
-    the view; but the records say so last. After a crash in between, the log is another one, the
-    view is still 2, and the member enters it again by the NEW-VIEW that the others know.
-    """
+    """Regression test. Catch-up dropped entries of the current view that the member had voted for,
+    so it leaves the view. That used to be recorded last. After a crash in between, the log had
+    changed but the view was still 2, and the member re-entered it through the others' NEW-VIEW."""
     stage = Stage(liar=1, timeout_ms=4000)
     short, long = two_starts(stage)
     prepares: dict[tuple[int, int], set[bytes]] = {}
@@ -64,9 +63,8 @@ def test_a_torn_group_does_not_make_a_member_vote_twice() -> None:
 
 
 def test_a_mute_member_still_learns() -> None:
-    """A mute member (damaged log) has voted for nothing, and can leave no view; what it holds of a
-    view that began twice must not keep it from learning what is final.
-    """
+    """A mute member (damaged log) has voted for nothing and cannot leave a view. Its entries from a
+    view that started twice must not stop it from learning what is final."""
     stage = Stage(liar=1, timeout_ms=4000)
     short, long = two_starts(stage)
     stage.replicas[0] = Replica(

@@ -44,7 +44,7 @@ def tapped(talk: Stateful, sender: int, change: Change) -> None:
 
 
 def counted(talk: Stateful) -> Counter[int]:
-    """Bytes of state that member 3 gets, by sender."""
+    """The bytes of state that member 3 receives, by sender."""
     sizes: Counter[int] = Counter()
     receive = talk.receive
 
@@ -235,7 +235,7 @@ def test_what_was_not_asked_for_changes_nothing() -> None:
 
 
 def test_progress_outlives_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Killed again and again in the middle, it fetches little more than once."""
+    """Even if it is killed repeatedly during the transfer, it fetches little data twice."""
     monkeypatch.setattr(transfer, "SAVE_BYTES", 2000)
 
     def fetched(crashes: int) -> int:
@@ -333,7 +333,7 @@ def test_a_state_above_a_damaged_log_is_made_good() -> None:
 
 
 def test_one_peer_gets_only_its_share() -> None:
-    """However often it asks, what it is sent stays within its allowance."""
+    """However often a peer asks, it is sent no more than its allowance."""
     talk = left_behind()
     core = talk.replicas[0]._core
     index, state = core.low, core.stable.state  # type: ignore[union-attr]
@@ -350,7 +350,7 @@ def test_places_that_can_not_be_are_refused(place: bytes) -> None:
     talk = left_behind()
     core = talk.replicas[0]._core
     if len(place) > 64:
-        return  # the wire refuses it: tests/replica/test_wire_limits.py
+        return  # the decoder refuses it: tests/replica/test_wire_limits.py
     ask = FetchState(core.low, core.stable.state, (place,))  # type: ignore[union-attr]
     ready = talk.replicas[0].step(Received(3, ask))
     assert [e.reason for e in ready.events] == ["place"]  # type: ignore[union-attr]
@@ -358,7 +358,7 @@ def test_places_that_can_not_be_are_refused(place: bytes) -> None:
 
 
 def test_sources_that_move_on_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster makes checkpoints faster than one is fetched: it aims at newer ones."""
+    """Checkpoints are made faster than one can be fetched, so the member targets newer ones."""
     monkeypatch.setattr("dwcp_replica.core.state_source.PARTS_AT_ONCE", 4)
     monkeypatch.setattr(transfer, "PARTS_AT_ONCE", 4)
     monkeypatch.setattr("dwcp_replica.store.checkpoint_store.VIEWS_MAX", 1)
@@ -376,7 +376,7 @@ def test_sources_that_move_on_are_followed(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_no_log_no_entries() -> None:
-    """Where the log still leads there, entries are fetched, not the state."""
+    """If the log still has the missing entries, they are fetched instead of the state."""
     talk = Stateful(interval=10, timeout_ms=4000)
     talk.open()
     talk.crash(3)
@@ -393,7 +393,7 @@ def test_no_log_no_entries() -> None:
 
 
 def test_who_is_asked_to_lead_while_it_fetches_leads_as_soon_as_it_has_the_state() -> None:
-    """No VIEW-CHANGE comes after that: without a push the view would time out."""
+    """No further VIEW-CHANGE arrives, so the view would time out unless the member acts."""
     talk = left_behind()
     held: list[PeerMessage] = []
     receive = talk.receive

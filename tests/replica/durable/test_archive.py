@@ -48,7 +48,7 @@ def test_a_crash_before_the_removal_leaves_everything(tmp_path: Path) -> None:
 
 
 def test_a_crash_in_the_middle_of_the_removal_is_finished(tmp_path: Path) -> None:
-    """state.json says where the log begins; files before that are needless."""
+    """state.json says where the log begins. Earlier files are obsolete."""
     wal, segment = written(tmp_path)
     first = tmp_path / "wal" / f"{1:016d}.seg"
     kept = first.read_bytes()

@@ -154,7 +154,7 @@ def test_an_exchanged_key(tmp_path: Path) -> None:
 def test_an_unfinished_first_start_is_finished_with_the_same_keys(
     tmp_path: Path, made: int
 ) -> None:
-    """The first start died after `made` of its steps, in the middle of the next."""
+    """The first start crashed after `made` steps, in the middle of the next one."""
     make(tmp_path)
     steps = ["identity.key", "tls.key", "tls.crt", "wal", "member.json"]
     kept = {name: (tmp_path / name).read_bytes() for name in steps[: min(made, 3)]}

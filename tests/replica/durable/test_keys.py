@@ -19,7 +19,7 @@ def opened(path: Path) -> DataDirectory:
 
 
 def made(path: Path) -> tuple[bytes, bytes]:
-    """A member with its next key; both seeds."""
+    """Create a member with a next key. Return both seeds."""
     directory = opened(path)
     following = directory.make_next_key()
     assert directory.make_next_key().public_key == following.public_key, "made once"
@@ -80,7 +80,7 @@ STEPS: list[Callable[[Path], None]] = [link, decide, rename, overwrite]
 
 @pytest.mark.parametrize("done", range(5), ids=["none", *(step.__name__ for step in STEPS)])
 def test_a_change_that_was_cut_off_is_finished_or_taken_back(tmp_path: Path, done: int) -> None:
-    """After each of its steps the power may fail; the next start finds one key or the other."""
+    """The power may fail after any step. The next start finds either the old key or the new one."""
     old, new = made(tmp_path)
     for step in STEPS[:done]:
         step(tmp_path)

@@ -25,14 +25,14 @@ def written(directory: StateDirectory, start: int, stop: int) -> bytes:
 
 
 def as_after_a_reboot(path: Path) -> None:
-    """What the next process finds when the machine has stopped in between."""
+    """Simulate what the next process finds after a machine reboot."""
     state = msgspec.json.decode((path / "state.json").read_bytes())
     state["boot_id"] = "another"
     (path / "state.json").write_bytes(msgspec.json.encode(state))
 
 
 def killed(directory: StateDirectory) -> Path:
-    """The process is gone, without a word."""
+    """Simulate a killed process: no clean shutdown."""
     directory.records.close(sync=False)
     return directory.path
 
@@ -163,7 +163,7 @@ def test_a_full_disk_loses_nothing_and_is_got_over(tmp_path: Path) -> None:
 
 
 def full() -> None:
-    """A limit on the size of files stands for a full disk: writes end short, as there."""
+    """Simulate a full disk with a file size limit, which also causes short writes."""
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     directory = StateDirectory.open(Path("state"))
@@ -190,7 +190,7 @@ def full() -> None:
 
 
 def test_what_is_committed_is_the_newest_stable_state(tmp_path: Path) -> None:
-    """Later writes wait in memory, also those that change what is written now."""
+    """Later writes wait in memory, even those that change the records being written."""
     directory = StateDirectory.open(tmp_path / "state")
     records = directory.records
     digests = {}
@@ -215,7 +215,7 @@ def test_what_is_committed_is_the_newest_stable_state(tmp_path: Path) -> None:
 
 
 def test_a_large_state_is_written_part_by_part(tmp_path: Path) -> None:
-    """Entries are executed meanwhile, and the next checkpoint comes."""
+    """Entries are executed in the meantime, and the next checkpoint is reached."""
     directory = StateDirectory.open(tmp_path / "state")
     records = directory.records
     digests = {}

@@ -236,7 +236,7 @@ def test_the_log_of_another_member_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_record_inside_a_record_is_no_later_record(tmp_path: Path) -> None:
-    """A client that knew the format could plant one; without the salt it does not pass."""
+    """A client that knows the format could plant one, but it is invalid without the salt."""
     write(tmp_path / "other", records(3))
     planted = segment(tmp_path / "other").read_bytes()[HEADER_BYTES:]
     directory = tmp_path / "log"
@@ -248,7 +248,7 @@ def test_a_record_inside_a_record_is_no_later_record(tmp_path: Path) -> None:
     assert damage.kind is DamageKind.UNFINISHED
 
 
-# --- errors of the disk -----------------------------------------------------------------------
+# --- disk errors ------------------------------------------------------------------------------
 
 
 def test_a_failed_sync_ends_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,7 +299,7 @@ def limit_file_size(size: int) -> None:
 
 @pytest.mark.parametrize("spare", [0, 1, 30, 150])
 def test_a_full_disk_refuses_and_leaves_the_log_as_it_was(tmp_path: Path, spare: int) -> None:
-    """The kernel's file size limit lets through a part of the write, as a full disk does."""
+    """The kernel's file size limit allows a partial write, as a full disk does."""
     wal, _, _ = open_wal(tmp_path)
     wal.append(records(3))
     size = wal.size_bytes
@@ -349,7 +349,7 @@ def test_boot_id_is_recorded(tmp_path: Path) -> None:
 
 
 def kill_writer_after(directory: Path, acknowledgements: int) -> int:
-    """Run the writer, kill it after some acknowledgements; the last record it acknowledged."""
+    """Run the writer and kill it after some acks. Return the last record it acknowledged."""
     path = os.pathsep.join(item for item in sys.path if item)
     process = subprocess.Popen(
         [sys.executable, "-m", "replica.durable.writer", str(directory)],

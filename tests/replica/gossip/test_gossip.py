@@ -1,4 +1,4 @@
-"""Gossip between members in virtual time: news, rounds, partitions, restarts."""
+"""Gossip between members in virtual time: pushed updates, rounds, partitions, restarts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIMIT_MS = 5_000
 
 
 def typed(person: int, doc: Document, text: str) -> Operation:
-    """An operation that types a text at the end."""
+    """An operation that appends text."""
     with doc.edit(signers(8)[person], epoch=0) as edit:
         edit.insert("body", len(str(doc.get("body", "text") or "")), text)
     assert edit.operation is not None
@@ -32,7 +32,7 @@ def test_news_reaches_all_members_in_about_one_round_trip() -> None:
     world.run(world.level)
     world.submit(0, typed(0, mine, " second"))
     took = world.run(world.level)
-    assert took <= 60, took  # a talk has begun: news is pushed
+    assert took <= 60, took  # the exchange is open, so updates are pushed
     assert world.document(3).view() == {"body": "first second"}
 
 
@@ -100,8 +100,8 @@ def test_a_member_that_starts_again_in_the_middle_catches_up() -> None:
 
 
 def lying(world: World, liars: tuple[int, ...]) -> None:
-    """These members send each operation only to whom they please, twist words, and say nothing
-    of what the other half has."""
+    """Make these members forward operations selectively, corrupt messages, and hide what the other
+    half has."""
     draw = world.random
 
     def lie(_me: int, to: int, frame: bytes) -> list[bytes]:
@@ -128,18 +128,18 @@ def lying(world: World, liars: tuple[int, ...]) -> None:
 def test_lying_members_and_equivocating_authors_do_not_divide_the_honest(
     seed: int, liars: tuple[int, ...]
 ) -> None:
-    """n = 7, with f liars, and with more than any quorum bears: authors that fork their own past
-    through members that send selectively."""
+    """n = 7, with f liars and with more than any quorum tolerates. Authors fork their own history
+    through members that forward selectively."""
     world = World(7, seed, one_way_ms=20, loss=0.01)
     lying(world, liars)
     world.join_all([[0, 1, 2, 3], [3, 4, 5, 6]] if seed % 2 else None)
     honest = [number for number in range(7) if number not in liars]
     forks = [document(), document()]
     for number in range(30):
-        author = number % 2  # one key on two devices that never heard of each other
+        author = number % 2  # one key on two devices that have never synced
         fork = forks[author]
         world.submit(liars[author], typed(7, fork, f"{author}{number} "))
-        near = honest[number % len(honest)]  # an honest author builds on what its member shows it
+        near = honest[number % len(honest)]  # an honest author builds on its member's version
         seen = Document.restore(world.document(near).dump(), rules())
         world.submit(near, typed(number % 5, seen, "honest "))
         world.pass_ms(100)
@@ -177,7 +177,7 @@ def test_a_small_partition_heals_in_time() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_ten_thousand_missing_operations_arrive_within_five_seconds() -> None:
-    """100 ms round trips, 1 % of packets lost, 100 Mbit/s: rounds, windows and all."""
+    """With 100 ms round trips, 1% packet loss and 100 Mbit/s, including rounds and windows."""
     took, world = heal(9, 10_000, 500)
     print(f"level after {took} ms, {world.sent_bytes / 1e6:.1f} MB, {world.lost} packets lost")
     assert took < LIMIT_MS

@@ -1,4 +1,4 @@
-"""Mutated messages about documents: no crash, and no document changes by them."""
+"""Mutated gossip messages cause no crash and change no document."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def spoken() -> dict[str, list[bytes]]:
 
 
 def _image(world: World) -> bytes:
-    """What member 1 stands on, of more than one part."""
+    """Member 1's image of the document, which spans several parts."""
     whole = world.document(1)
     image = whole.material(whole.heads).image()
     whole.collect(whole.heads, image)

@@ -1,4 +1,4 @@
-"""Members that gossip in virtual time, over links that delay, lose, are cut, and lie.
+"""Members that gossip in virtual time, over links with delay, loss, partitions and liars.
 
 Packet loss behaves as in TCP: the packet and all data behind it arrive RESEND_MS later.
 """
@@ -27,7 +27,7 @@ Lie = Callable[[int, int, bytes], list[bytes]]
 
 @dataclass
 class World:
-    """`count` members in a full mesh; `rate` is bytes each millisecond, each way of each link."""
+    """`count` members in a full mesh. `rate` is in bytes per ms, per link and direction."""
 
     count: int
     seed: int
@@ -61,7 +61,7 @@ class World:
         self.at(TICK_MS, lambda: self.tick(number, member))
 
     def restart(self, number: int) -> None:
-        """The member starts again with what it had; its connections are new."""
+        """Restart a member with its stored data and new connections."""
         store = Store(rules())
         for document in self.members[number].store:
             store.restore(document.dump())
@@ -108,7 +108,7 @@ class World:
                 self.members[me].disconnect(link)
 
     def pump(self, wire: tuple[int, int]) -> None:
-        """Let a member speak while the link takes its frames."""
+        """Let a member send for as long as the link accepts frames."""
         me, to = wire
         if wire not in self.up or self.busy_until.get(wire, 0) > self.now_ms:
             return
@@ -136,11 +136,11 @@ class World:
 
     def hear(self, wire: tuple[int, int], frame: bytes, life: int) -> None:
         if self.lives[wire] != life:
-            return  # the connection broke meanwhile
+            return  # the connection broke in the meantime
         try:
             message = decode_frame(frame)
         except msgspec.DecodeError:
-            return  # a liar's
+            return  # a liar's frame
         if not isinstance(message, GossipMessage):
             return
         self.members[wire[1]].receive(wire[0], message, len(frame), self.now_ms)
@@ -157,7 +157,7 @@ class World:
         heapq.heappush(self.queue, (self.now_ms + delay_ms, self.order, action))
 
     def run(self, until: Callable[[], bool], limit_ms: int = 60_000) -> int:
-        """Virtual milliseconds until this holds."""
+        """Run until the condition holds. Return the virtual milliseconds that passed."""
         began = self.now_ms
         while not until():
             time, _, action = heapq.heappop(self.queue)
@@ -172,6 +172,6 @@ class World:
         self.run(lambda: self.now_ms >= end)
 
     def level(self, *members: int) -> bool:
-        """True when these (default: all) have the same versions of the same documents."""
+        """True if these members (default: all) have the same versions of the same documents."""
         chosen = members or range(self.count)
         return len({self.members[number].parts.digests() for number in chosen}) == 1

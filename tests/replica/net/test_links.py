@@ -54,7 +54,7 @@ class Wire:
 
 
 class Two:
-    """Members 0 and 1, joined by hand."""
+    """Members 0 and 1, connected manually."""
 
     def __init__(self, pace: Pace | None = None) -> None:
         self.keys = [Ed25519Signer.generate() for _ in range(2)]
@@ -86,7 +86,7 @@ class Two:
             self.watches[0].take(1, message)
 
     def measure(self) -> Link:
-        """One round by hand."""
+        """Run one measurement round manually."""
         self.watches[0]._ping_all()
         self.carry()
         self.watches[0].end_round()
@@ -99,7 +99,7 @@ def test_a_round_tells_how_far_and_how_wide() -> None:
     for link in links_seen:
         assert link.rtt_us is not None
         assert link.rtt_us < 1_000_000
-    # a probe that was answered sooner than the ping before it tells nothing: a busy machine
+    # on a busy machine, a probe answered faster than the preceding ping yields no rate
     rates = [link.rate_bps for link in links_seen if link.rate_bps is not None]
     assert rates, "the link is short, so that it was probed"
 
@@ -194,7 +194,7 @@ async def test_running_members_show_their_links(tmp_path: Path) -> None:
         place = cluster.places[0]
 
         async def are_shown() -> bool:
-            """One look can miss them: a stall slows a probe, and old measurements expire."""
+            """A single check can miss them: a stall slows a probe, and old measurements expire."""
             peers = (await cluster.http.status(place))["peers"]
             near = [peer for peer in peers if 0 < (peer["rttUs"] or 0) < 2_000_000]
             fast = [peer for peer in near if (peer["rateBps"] or 0) > 1_000_000]

@@ -1,4 +1,4 @@
-"""Two members and a stranger, over real sockets and real TLS on loopback."""
+"""Two members and an unknown peer, over real sockets and real TLS on loopback."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from replica.wait import until
 STATUS = Status(epoch=0, view=1, active=True, last=5, prepared=4, final=3, stable=0)
 
 CLOSED_EARLY = (1009, 1006)
-"""The server closes before it has read all; the close frame may be lost on the way."""
+"""The server closes before reading everything, so the close frame may be lost."""
 
 
 class Pair:
@@ -114,7 +114,7 @@ def test_redials_until_the_peer_is_there_and_again_after_it_was_gone(pair: Pair)
 def test_a_member_that_shows_itself_is_dialed_at_once(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A dial to where it was before hangs; when the member connects to us, it must be elsewhere."""
+    """A dial to its old address hangs. When the member connects to us, it must have moved."""
     monkeypatch.setattr(dialing, "HELLO_TIMEOUT_S", 600.0)  # it hangs for the whole test
 
     async def run() -> None:
@@ -161,7 +161,7 @@ def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
 
 
 async def _hello(pair: Pair, frame: bytes | str | None) -> int | None:
-    """Dial by hand, send `frame` as the hello; return the close code."""
+    """Dial manually and send `frame` as the hello. Return the close code."""
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,

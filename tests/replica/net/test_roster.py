@@ -1,4 +1,4 @@
-"""Who is dialed, and as whom, while members change and a member changes its key."""
+"""Which replicas are dialed, and under which identity, while members and keys change."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NEXT = replace(GENESIS, epoch=1, members=(GENESIS.members[0], REKEYED, *GENESIS.
 
 
 def test_a_member_whose_key_changes_is_dialed_once() -> None:
-    """Two connections to one replica would take each other's place, again and again."""
+    """Two connections to one replica would keep replacing each other."""
     roster = Roster(LOCAL, GENESIS)
     roster.know([*GENESIS.members, REKEYED])
     assert roster.dialed(()) == [1, 2, 3], "it has its old key until the epoch begins"

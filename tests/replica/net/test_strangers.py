@@ -1,4 +1,4 @@
-"""Strangers must not keep members out, or make them hold much memory."""
+"""Unauthenticated peers must not lock members out, or make them use much memory."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ from replica.wait import until
 def test_strangers_do_not_keep_a_member_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever reaches the peer port, without any key, opens 32 connections and says nothing; when
-    one is closed after 5 s it opens another. A member that dials again (a restart, a broken link)
-    is turned away as "too-many-strangers" for as long as that goes on.
-    """
+    """Regression test. An attacker without a key opens 32 silent connections to the peer port, and
+    replaces each one that is closed after 5 s. A member that redialed (after a restart or a broken
+    link) used to be refused as "too-many-strangers" for as long as the attack lasted."""
     monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)  # none times out
     pair = Pair(tmp_path)
 
@@ -64,7 +63,7 @@ def test_a_large_first_frame_is_refused_by_its_header(
 
 
 def test_nothing_is_read_between_the_first_frame_and_serving() -> None:
-    """A member can stretch that time: its older connection has half a second to close."""
+    """A member can prolong that gap, because its older connection has half a second to close."""
     frames = [b"hello", *[bytes(100_000)] * 40]
 
     async def run() -> None:

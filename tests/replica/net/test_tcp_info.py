@@ -1,4 +1,4 @@
-"""The kernel's figures of a real connection over loopback."""
+"""The kernel's statistics for a real connection over loopback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a write costs in messages, signatures and disk syncs, and that the page says so."""
+"""What a write costs in messages, signatures and disk syncs, and that the docs match."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "latency.md"
 
 
 def test_the_page_shows_the_costs_of_today() -> None:
-    """Regenerate them: dwcp sim latency --write docs/reference."""
+    """To regenerate the page: dwcp sim latency --write docs/reference."""
     assert between(PAGE.read_text(), "costs").strip() == table(rows())

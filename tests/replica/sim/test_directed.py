@@ -1,7 +1,7 @@
-"""Seven members, two of them liars: what the model of the protocol left out, on purpose.
+"""Scenarios that the protocol model deliberately omits, with seven members and two liars.
 
-Bodies that are withheld, checkpoints across epochs, several switches in a row, and hand-over
-(epochs.md, Not covered). `DWCP_SIM_DIRECTED` sets how many seeds of each; `make long` uses 100.
+They cover withheld bodies, checkpoints across epochs, several switches in a row, and hand-over
+(epochs.md, Not covered). `DWCP_SIM_DIRECTED` sets the seeds per scenario; `make long` uses 100.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SEEDS = int(os.environ.get("DWCP_SIM_DIRECTED", "2"))
 class Directed:
     """Runs that focus on one scenario. Each must reach a minimum number of epochs.
 
-    One epoch can answer two orders, so these are fewer than the orders.
+    One epoch can carry out two orders, so the minimum is lower than the number of orders.
     """
 
     setting: Setting
@@ -56,7 +56,7 @@ def setting_of(
 
 
 DIRECTED = {
-    # what a SEAL shows is with few: its leader is cut off, and who has it answers late
+    # few members have a SEAL's entries: the leader is cut off, and those that do answer late
     "bodies": Directed(
         setting_of(
             {5: "short-seal", 6: "two-faced-seal"},
@@ -79,7 +79,7 @@ DIRECTED = {
         ),
         epochs=2,
     ),
-    # epochs end where checkpoints are not stable yet, and who lags needs a state of an older one
+    # epochs end before checkpoints are stable, so lagging members need an older epoch's state
     "checkpoints": Directed(
         setting_of(
             {5: "corrupt-digest", 6: "lying-state"},
@@ -108,7 +108,7 @@ DIRECTED = {
         ),
         epochs=3,
     ),
-    # two are replaced, then four stay, then there are seven again
+    # two members are replaced, then the cluster shrinks to four, then grows back to seven
     "hand-over": Directed(
         setting_of(
             {5: "short-seal", 6: "lying-catch-up"},
@@ -137,7 +137,7 @@ def live(name: str, seed: int) -> Report:
 
 @pytest.mark.parametrize("name", DIRECTED)
 def test_what_the_model_left_out(name: str) -> None:
-    """Every promise holds, and every operation is answered."""
+    """Every invariant holds, and every operation is answered."""
     reports = [live(name, seed) for seed in range(1, 1 + SEEDS)]
     if DIRECTED[name].transfers:
         assert any(report.transfers for report in reports), "a state was fetched"

@@ -1,4 +1,4 @@
-"""Rare events: which ones a campaign must reach, and that it says which ones it did not."""
+"""The rare events that a campaign must reach, and its report of those that it missed."""
 
 from __future__ import annotations
 

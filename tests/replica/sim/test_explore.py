@@ -1,4 +1,4 @@
-"""Exploration: real engines, every order of what may arrive, to a bound; and it finds bugs."""
+"""Bounded exploration of every delivery order with real engines, and proof that it finds bugs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_what_a_bound_leaves_out_is_said() -> None:
 
 
 def test_a_disturbance_is_part_of_a_run() -> None:
-    """One loss, one message overtaken or one crash: many more states, and no promise broken."""
+    """One loss, reordering or crash adds many more states, but violates no invariant."""
     found = explore("whole-raft", Bound(10_000, 1500, delays_max=1))
     assert not found.violation, found.trace
     assert found.states == 1500

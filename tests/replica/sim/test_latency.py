@@ -39,7 +39,7 @@ def test_so_many_delays_where_every_link_is_equal(n: int) -> None:
 
 @pytest.mark.slow
 def test_no_message_waits_for_another_without_need(found: list[Row]) -> None:
-    """Over links of different lengths too: what the fastest quorums allow, and no less."""
+    """Even with unequal link delays, latency is exactly what the fastest quorums allow."""
     expected = {(n, client) for n in SIZES for client in (EQUAL, *REGIONS)}
     assert {(row.n, row.client) for row in found} == expected
     assert all(row.measured_ms == row.floor_ms for row in found)
@@ -47,6 +47,6 @@ def test_no_message_waits_for_another_without_need(found: list[Row]) -> None:
 
 @pytest.mark.slow
 def test_the_page_and_the_picture_are_those_of_today(found: list[Row]) -> None:
-    """Regenerate them: dwcp sim latency --write docs/reference."""
+    """To regenerate them: dwcp sim latency --write docs/reference."""
     assert between((DOCS / "latency.md").read_text(), "latency").strip() == table(found)
     assert (DOCS / "latency.svg").read_text() == picture(found)

@@ -69,7 +69,7 @@ def test_the_lead_goes_to_where_operations_take_least(
 
 
 def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
-    """All believe at all times that member 1 should lead; when it does, it proposes nothing."""
+    """Everyone always believes that member 1 should lead, but as leader it proposes nothing."""
     minutes, wait_ms = 8, 15_000
     sim = Deceived(
         "pbft",
@@ -95,7 +95,7 @@ def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
 
 @pytest.mark.parametrize("seed", range(RUNS))
 def test_no_promise_depends_on_who_is_believed_to_be_near(seed: int) -> None:
-    """Faults, liars, and leaders that hand over to wherever the dice say."""
+    """With faults, liars, and leaders that hand over to random members."""
     print(f"replay: pytest {__file__} -k 'depends and {seed}'  # DWCP_SIM_PLACING={RUNS}")
     sim = Anywhere(derive(seed))
     sim.run()

@@ -1,4 +1,4 @@
-"""The search for an order, against histories whose verdict others have recorded."""
+"""The linearizability checker, tested on third-party histories with known verdicts."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def operations(lines: list[dict[str, Any]]) -> dict[Hashable, list[Operation]]:
         given = tuple(call["value"]) if isinstance(call["value"], list) else call["value"]
         shown = value if call["f"] in ("read", "get") else answer
         if call["f"] in ("read", "get") and answer != "ok":
-            return  # a read that tells nothing
+            return  # a read that gives no information
         found[call.get("key")].append(Operation(called, at, (call["f"], given, shown)))
 
     for at, line in enumerate(lines):
@@ -81,7 +81,7 @@ def test_every_recorded_verdict_is_found(conformance: Path) -> None:
 
 
 def dumb(calls: list[Operation]) -> bool:
-    """Every order, tried."""
+    """Brute force: try every order."""
     for order in permutations(calls):
         times_fit = all(
             not (late.returned is not None and late.returned < early.called)

@@ -1,4 +1,4 @@
-"""Modes in the simulator, 4 to 13 members, f of whose reporters lie, under load."""
+"""Modes in the simulator under load, with 4 to 13 members, of which f send false reports."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def lies_of(n: int, seed: int) -> dict[int, str]:
 
 @pytest.mark.parametrize(("n", "seed"), [*FEW, *MORE])
 def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> None:
-    """Round trips of 1, 25, 120 and 1 ms: one switch each, and every promise is kept."""
+    """Round trips of 1, 25, 120 and 1 ms cause one switch each, and every invariant holds."""
     lies = lies_of(n, seed)
     operations = 300 if n < 10 else 150
     simulation = ModeSimulation(
@@ -71,6 +71,6 @@ def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, roun
         switches = {host.store.modes.state.switches for host in simulation.hosts}
         simulation.stop_measuring()
         simulation.end_well()
-    # a cluster begins in Internet: it may go to the one side of the threshold, once
+    # a cluster starts in Internet mode, and may cross the threshold once
     allowed = ({0}, {1}) if threshold_ms == 50 else ({1}, {2})
     assert switches in allowed, f"{switches} switches in {rounds} rounds"

@@ -1,4 +1,4 @@
-"""The checkers are proved: each bug planted in the engine must be caught within its seeds."""
+"""Tests the checkers: each bug planted in the engine must be caught within its seeds."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_there_are_enough() -> None:
 
 
 def test_every_planted_bug_is_hunted() -> None:
-    """A function in `sim` that takes Patches plants a bug, and must stand in a table."""
+    """A function in `sim` that takes Patches plants a bug, and must be listed in a table."""
     hunted = {bug.plant for bug in PLANTED.values()}
     forgotten = []
     for found in pkgutil.iter_modules(sim.__path__, f"{sim.__name__}."):

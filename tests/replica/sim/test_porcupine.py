@@ -17,7 +17,7 @@ from dwcp_replica.sim.scenario import derive
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
 OPERATIONS = 300
-"""In one run, by three clients at once."""
+"""Per run, from three concurrent clients."""
 
 
 def lines(run: int, key: bytes, history: list[Operation]) -> Iterator[str]:
@@ -50,7 +50,7 @@ def porcupine(peer: Callable[[str], Path]) -> Path:
 def test_histories_under_faults_are_linearizable(
     runs: int, porcupine: Path, tell: Callable[[str], None]
 ) -> None:
-    """Ours has judged each run when it ends; here the other one judges all of them."""
+    """Our checker verifies each run when it ends. Here Porcupine verifies them all."""
     history: list[str] = []
     for seed in range(runs):
         simulation = Simulation(derive(seed, 4, OPERATIONS))

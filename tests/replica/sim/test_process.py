@@ -1,4 +1,4 @@
-"""Members that often get no processor keep every promise, and so do those whose parts fail."""
+"""Every invariant holds when members are starved of CPU, or when their components fail."""
 
 from __future__ import annotations
 

@@ -71,27 +71,30 @@ def test_fixed_seeds(first: int) -> None:
     ],
 )
 def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """9, 5197: the state at the stable checkpoint was shown no more, while others waited for it.
-    3439004223: a member whose log and state were damaged caught up, and asked for no state.
+    """Seeds that once failed, and why.
+
+    9, 5197: the state at the stable checkpoint was no longer served while others waited for it.
+    3439004223: a member with a damaged log and state caught up, but never requested the state.
     2592473921: new members fetched a state of the ended epoch that nobody kept any more.
-    621630155: a primary that never saw the new members kept the admin's order back forever.
-    3104582126: a read asked of four members was answered by as many as may lie among seven.
-    43895082: a liar that claimed a checkpoint was asked for it again with every answer, at once.
-    4147393888: a mute member executed first what a record made final, and the checker objected.
-    2374473205: the checker counted a vote that stood in memory, and nothing rested on yet.
-    1477546461: a history that had begun anew above the state that a restart found was executed on.
-    1477543784, 1477549554: restarted in an epoch's first view, beside a checkpoint that stood for
-    what came before, a member took no part in it; three of them waited forever.
-    2747068505: a member voted in an epoch while it still fetched the state at its start.
-    3574219095: the only member that an idle client knew was replaced, so that it found nobody.
-    3065677483: the admin ordered seven members that trust each other, which nobody may obey.
-    3065678266: a new machine knew genesis alone, whose only member had been replaced.
-    2603135963: a new machine was told of a record that no disk held yet.
-    2603136521: the checker took a view of the epoch before for one of the present epoch.
-    1676516909: it missed that a SEAL, which was durable, held the proof that was passed on.
-    31478549: it objected to a read whose read index was confirmed just before the epoch ended.
-    2920107391: a restart cut the log above the only snapshot that a power failure had left.
-    560344719: a crash cut off the log's new beginning, whose epoch record undid what was signed."""
+    621630155: a primary that never saw the new members withheld the admin's order forever.
+    3104582126: a read sent to four members got only as many answers as may be lies among seven.
+    43895082: a liar that claimed a checkpoint was asked for it again right after every answer.
+    4147393888: a mute member was first to execute what a record made final; the checker objected.
+    2374473205: the checker counted a vote that was only in memory and not yet relied on.
+    1477546461: execution continued from a log that started above the state found at restart.
+    1477543784, 1477549554: a member that restarted in an epoch's first view, with a checkpoint
+    covering the earlier entries, did not take part in that view. Three of them waited forever.
+    2747068505: a member voted in an epoch while it was still fetching the epoch's start state.
+    3574219095: the only member that an idle client knew was replaced, so the client found nobody.
+    3065677483: the admin ordered seven members under Crash trust, which members must refuse.
+    3065678266: a new machine knew only the genesis, whose only member had been replaced.
+    2603135963: a new machine was told about a record that was not on any disk yet.
+    2603136521: the checker mistook a view of the previous epoch for one of the current epoch.
+    1676516909: the checker missed that a durable SEAL contained the proof that was passed on.
+    31478549: the checker rejected a read whose read index was confirmed just before the epoch end.
+    2920107391: a restart compacted the log above the only snapshot left after a power failure.
+    560344719: a crash tore the start of a compacted log, whose epoch record undid what was signed.
+    """
     # these faults and reads were added later, and would change the runs
     monkeypatch.setattr("dwcp_replica.sim.scenario._interrupted", lambda *_: ())
     assert Simulation(replace(derive(seed), reads_ask_all=False)).run().operations == 20
@@ -99,7 +102,7 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.slow
 def test_certificates_that_need_each_other_are_fetched_together() -> None:
-    """Asking again and again for the later one used up the allowance, and no view could begin."""
+    """Repeated requests for the later one used up the allowance, and no view could start."""
     assert simulate(4122905678).operations == 20
 
 
@@ -110,7 +113,7 @@ def test_a_watch_waits_for_a_member_that_is_behind() -> None:
 
 @pytest.mark.slow
 def test_a_campaign_of_lives_that_nobody_has_seen() -> None:
-    """A failure names its seed, and that is the bug report."""
+    """A failure prints its seed, which is all that a bug report needs."""
     seconds = float(os.environ.get("DWCP_SIM_SECONDS", "5"))
     began_s = time.process_time()
     failures: list[Failed] = []
@@ -191,7 +194,7 @@ def life_with_liars(
     [(protocol, lie) for protocol in ("pbft", "raft") for lie in sorted(LIARS_OF[protocol])],
 )
 def test_every_strategy_is_outlived(protocol: Protocol, strategy: str, n: int) -> None:
-    for seed in range(2 if n == 4 else 3):  # the liar leads first if the seed is odd
+    for seed in range(2 if n == 4 else 3):  # the liar is the first leader if the seed is odd
         report, _ = life_with_liars(strategy, n, seed, protocol)
         assert report.operations == 20
 
@@ -239,7 +242,7 @@ def test_a_damaged_log_makes_a_replica_mute_until_it_can_not_have_voted(tail: bo
     life = Simulation(Setting(n=4, liars={}, faults=faults).scenario(4))
     life.run()
     standing = life.hosts[2].core.standing()
-    if tail:  # it asked for an epoch in which it cannot have voted, and speaks again
+    if tail:  # it requested an epoch in which it cannot have voted, and now votes again
         assert standing.mute is None
         assert standing.epoch > 0
     else:

@@ -1,8 +1,8 @@
-"""Schedules of twins that others wrote: leaders and partitions round by round, two copies of 0.
+"""Third-party Twins schedules: leaders and partitions per round, with two copies of member 0.
 
-The source gives no verdict; what must hold is what every simulated run must keep, at every step,
-and that all is well again once the partitions end. A round is a while in which only its leaders
-get through with proposals and new views, so that views go by until one of them leads.
+The source gives no expected results. We check the simulator's usual invariants at every step, and
+that the cluster recovers once the partitions end. A round is a period in which only its leaders'
+proposals and new views are delivered, so views change until one of them leads.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ class Scheduled(Simulation):
         self.leaders_seen = 0
 
     def liar(self, me: int, signer: Signer, side: int) -> Liar | None:
-        """A twin lies about nothing but that it is one."""
+        """A twin behaves honestly, except that it has a duplicate."""
         return Liar(self.context(me, signer, side)) if me in self.scenario.liars else None
 
     def name(self, node: int) -> str:
-        """Nodes are members, and behind them the copies of the first ones."""
+        """Nodes are numbered with the members first, followed by the twins."""
         n = self.scenario.n
         return f"sim-{node}" if node < n else f"sim-{node - n}~"
 
     def live_through(self) -> None:
-        """Every round, with whatever its firewall cuts besides."""
+        """Run every round, also cutting the links that its firewall blocks."""
         nodes = range(self.case["nodes"] + self.case["twins"])
         firewall = self.case.get("firewall", {})
         for key in sorted(self.case["round_leaders"], key=int):

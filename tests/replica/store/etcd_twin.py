@@ -1,4 +1,4 @@
-"""etcd's store, deliberately dumb: a whole copy of all keys for every revision."""
+"""A deliberately naive model of etcd's store: a full copy of all keys for every revision."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Twin:
         now, changes = dict(self.snapshots[-1]), []
         if isinstance(operation, TxnRequest):
             taken = self.taken(operation, now)
-            for kinds in (PutRequest, RangeRequest):  # etcd looks at the puts first
+            for kinds in (PutRequest, RangeRequest):  # etcd checks the puts first
                 for item in taken:
                     if isinstance(item, kinds):
                         result = self.run(item, dict(now), [], now)
@@ -226,7 +226,7 @@ class Twin:
         raise AssertionError(f"the twin does not know {operation!r}")
 
     def watch(self, start: int, low: bytes, end: bytes) -> list[Change]:
-        """The changes from revision `start` on, with what was before them where that is kept."""
+        """The changes from revision `start` onward, with previous values if they are still kept."""
         return [
             change
             if change.kv.mod_revision > self.compacted

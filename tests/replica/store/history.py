@@ -1,4 +1,4 @@
-"""A fixed history; run as a module, the digest of the state that it ends in."""
+"""A fixed history. When run as a module, it prints the digest of the final state."""
 
 from __future__ import annotations
 

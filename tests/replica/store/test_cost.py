@@ -41,12 +41,10 @@ ANSWER_BYTES = StoreLimits().answer_bytes
 
 
 def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
-    """An envelope holds 4096 operations, and each may look at every key: counting in the past,
-    sorting, limiting to one. With 100,000 keys one envelope of 100 kB keeps the event loop of
-    every replica for 100 s (25 ms a read, measured), without giving way, in the same moment: no
-    heartbeats, no votes, and each primary in turn looks silent. The answer is small, so that
-    answer_bytes bounds nothing.
-    """
+    """An envelope holds 4096 operations, and each can scan every key: a count at an old revision, a
+    sort, a limit of one. With 100,000 keys, one 100 kB envelope could block every replica's event
+    loop at once for 100 s (measured: 25 ms per read). There would be no heartbeats or votes, and
+    each primary in turn would look dead. The answer is small, so answer_bytes does not help."""
     talk = Conversation()
     store = Store(talk.genesis)
     key = talk.client.public_key
@@ -93,7 +91,7 @@ def test_settings_count_towards_the_size_of_an_answer() -> None:
 def test_a_transaction_cannot_examine_the_store_again_and_again(
     compares: bool, value: bytes
 ) -> None:
-    """Large values count more, so that 10 passes over 100 keys are too many only for them."""
+    """Large values cost more, so 10 passes over 100 keys exceed the limit only with them."""
     store = filled(100, value, KeyLimits(transaction_keys=1500))
     marker = PutRequest(b"marker")
 

@@ -103,7 +103,7 @@ def test_a_parent_names_its_children_by_their_own_hashes() -> None:
 
 
 def test_events_that_follow_each_other_share_leaves() -> None:
-    """A run of events changes an eighth as many leaves, and never makes one that is too full."""
+    """Consecutive events change an eighth as many leaves, and never overfill a leaf."""
     nodes = MemoryNodes()
     tree = Trie(nodes)
     tree.update({event_key(revision): b"e" for revision in range(1, 20_001)})
@@ -120,7 +120,7 @@ def test_events_that_follow_each_other_share_leaves() -> None:
 
 
 def test_cost_follows_the_changes(monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    """Hashes computed for ten changes do not grow with a hundred times the records."""
+    """Ten changes need no more hashing when there are a hundred times as many records."""
     calls = 0
 
     def counted(data: bytes = b"") -> object:

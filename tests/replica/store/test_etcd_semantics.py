@@ -79,7 +79,7 @@ EMPTY_INTERVAL: Case = {
     "events": [],
     "no_more_events": True,
 }
-"""What a gateway makes of an interval without keys, which the client refuses."""
+"""How a gateway handles an empty key range, which the client refuses."""
 
 
 def operations(case: Case) -> list[Case]:
@@ -151,7 +151,7 @@ class Etcd:
         return result
 
     def watch(self, item: Case) -> Case:
-        """What a watch sees, and what its creation says."""
+        """The events that a watch receives, and the response to its creation."""
         interval = watched(
             item.get("key", "").encode("latin-1"), item.get("range_end", "").encode("latin-1")
         )
@@ -177,7 +177,7 @@ class Etcd:
         return created | {"canceled": False, "events": events} | no_more | progress
 
     def show(self, result: Result | None) -> Case:
-        """The answer in the fields of the cases."""
+        """Convert an answer to the format of the test cases."""
         if isinstance(result, Failure):
             return {"grpc_code": CODES[result.code], "message": result.message}
         return {"header_revision": self.store.revision} | show(result)
@@ -229,7 +229,7 @@ def show(result: Any) -> Case:
 
 
 def differs(got: Case, wanted: Case) -> str | None:
-    """The first way in which an answer is not the one wanted (a partial match), or None."""
+    """The first difference between an answer and the expected one (a partial match), or None."""
     for name, value in wanted.items():
         if name in ("error", "within_seconds"):
             continue
@@ -276,7 +276,7 @@ def test_a_false_expectation_is_noticed() -> None:
 
 @pytest.mark.skipif(not ALL, reason="../shared/conformance/etcd_semantics is absent")
 def test_count(tell: Callable[[str], None]) -> None:
-    """Says how many cases ran, and lists the others with their reason."""
+    """Report how many cases ran, and list the others with the reason."""
     topics = Counter(case["id"].split("/")[0] for case in RUNNABLE)
     named = ", ".join(f"{topic} {count}" for topic, count in sorted(topics.items()))
     tell(f"etcd semantics: {len(RUNNABLE)} of {len(ALL)} cases run ({named})")

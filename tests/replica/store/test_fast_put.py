@@ -1,4 +1,4 @@
-"""Runs of plain puts leave the same bytes and answers as one put after the other."""
+"""Batched plain puts give the same bytes and answers as puts executed one at a time."""
 
 from __future__ import annotations
 

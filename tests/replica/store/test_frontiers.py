@@ -1,4 +1,4 @@
-"""Votes for frontiers of documents in the log: a quorum of members agrees, nobody else."""
+"""Votes on document frontiers in the log: only a quorum of members can agree on one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OTHER_IMAGE = Frontier(HERE.heads, bytes([8]) * 32)
 
 
 class Voting(Log):
-    """Members that vote; their clocks go on by themselves."""
+    """Voting members, whose clocks advance automatically."""
 
     stamp_ms = 0
 

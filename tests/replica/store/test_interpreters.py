@@ -1,8 +1,8 @@
-"""The digest of a fixed history is the same however, and by whatever, Python is run.
+"""The digest of a fixed history is the same for any Python interpreter and options.
 
-Replicas of one cluster run on machines that differ: a digest that depends on the hash seed, on
-asserts, on the locale, the time zone or the build would stop them. Each way is a process of its
-own; a dependence that is planted shows.
+Replicas of one cluster run on different machines. A digest that depends on the hash seed, asserts,
+the locale, the time zone or the build would halt them. Each variant runs in its own process, and
+planted dependencies verify that the test can detect one.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ WAYS = {
     "another time zone": Way(environment={"TZ": "Pacific/Kiritimati"}),
     "another allocator": Way(environment={"PYTHONMALLOC": "malloc"}),
 }
-"""Every machine has these: they need nothing but the Python that runs the tests."""
+"""Variants that work on every machine: they need only the Python that runs the tests."""
 
 DEPENDENCES = {
     "hash seed": "hash(b'x').to_bytes(8, 'big', signed=True)",
@@ -88,7 +88,7 @@ def test_digest_does_not_depend_on_how_python_is_run(name: str) -> None:
 
 @pytest.mark.parametrize("name", DEPENDENCES)
 def test_a_dependence_is_seen(name: str) -> None:
-    """Planted into the digest, in the ways that name it and in one that does not."""
+    """Plant a dependency in the digest, and compare the matching variants with a baseline."""
     program = ("-c", PLANTED.format(dependence=DEPENDENCES[name]))
     ways = [way for known, way in WAYS.items() if known.startswith(name)][:2]
     found = {digest_in(sys.executable, way, *program) for way in (*ways, WAYS["hash seed 0"])}
@@ -96,7 +96,7 @@ def test_a_dependence_is_seen(name: str) -> None:
 
 
 def interpreters() -> list[tuple[str, tuple[str, ...]]]:
-    """Other Pythons of this machine that can run DWCP, with where they find our libraries."""
+    """Other installed Pythons that can run DWCP, each with the paths to our libraries."""
     names = [f"python3.{minor}" for minor in range(11, 16)]
     found = {Path(path).resolve() for name in names if (path := shutil.which(name)) is not None}
     found |= {Path("/usr/bin") / name for name in names if (Path("/usr/bin") / name).exists()}
@@ -119,8 +119,8 @@ def _is_able(python: str, libraries: tuple[str, ...]) -> bool:
 
 @pytest.mark.slow
 def test_digest_does_not_depend_on_the_interpreter(tell: Callable[[str], None]) -> None:
-    """Every other Python that has our libraries or can use those of this one; DWCP_PYTHONS names
-    more. Without any, the ways above are what is checked."""
+    """Tries every other Python that has our libraries or can use this one's. DWCP_PYTHONS adds
+    more. If there are none, only the variants above are checked."""
     able = interpreters()
     for python, libraries in able:
         assert digest_in(python, Way(), more_paths=libraries) == GOLDEN, python

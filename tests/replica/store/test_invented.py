@@ -33,18 +33,18 @@ KNOWN = (b"", b"a", b"b", b"a\x00", b"\x00", b"\xff", ALICE.public_key, BOB.publ
 
 
 MEMBER = GENESIS.members[1].identity
-"""Members send reports of their network in envelopes of their own."""
+"""Members send their network reports in separate envelopes."""
 
 
 def opened(driver: Driver, nonce: int) -> int:
-    """A new session of Alice's."""
+    """Open a new session for Alice."""
     result = decode_results(driver.one(open_envelope(nonce, driver.stamp_ms)).results)[0]
     assert isinstance(result, SessionOpened), result
     return result.session
 
 
 def operations(draw: Random, shape: Any, count: int) -> tuple[Operation, ...]:
-    """A few operations that the wire lets through."""
+    """A few operations that the decoder accepts."""
     while True:
         with suppress(msgspec.ValidationError):
             return tuple(invented(shape, draw, KNOWN) for _ in range(count))

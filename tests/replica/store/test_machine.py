@@ -1,4 +1,4 @@
-"""A user's own state machine: commands in, answers out, and one state with the sessions."""
+"""A user-defined state machine: commands in, answers out, and state stored with the sessions."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_without_a_machine_a_command_is_refused_with_advice() -> None:
 
 @pytest.mark.parametrize("kind", [Tally, Total])
 def test_a_machine_goes_on_where_it_was(kind: type[StateMachine]) -> None:
-    """Restarted after every command, it answers as one that never stopped."""
+    """Restarted after every command, it gives the same answers as one that never stopped."""
     steady = moving = Driven(kind())
     session = steady.open()
     moving = Driven(kind())

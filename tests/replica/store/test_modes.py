@@ -1,4 +1,4 @@
-"""Reports through the log: the median decides, liars do not, and a forced mode is held."""
+"""Network reports in the log: the median decides, liars cannot, and a forced mode stays."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_the_members_reports_move_the_mode_after_the_dwell() -> None:
 @pytest.mark.parametrize("n", [4, 7, 10, 13])
 @pytest.mark.parametrize("lie_ms", [0.001, 3_000.0, None])
 def test_f_liars_can_not_flip_the_mode(n: int, lie_ms: float | None) -> None:
-    """Whatever they say, and whichever they are; f more would."""
+    """This holds whichever members lie and whatever they report."""
     rng = Random(n)
     for truth_ms, mode in ((1.0, "Datacenter"), (25.0, "Hybrid"), (120.0, "Internet")):
         log = Log(n)
@@ -213,7 +213,7 @@ def test_only_an_administrator_releases_a_mode() -> None:
 
 
 def test_a_mode_is_not_held_in_the_log() -> None:
-    """The epoch record holds it: two owners could contradict each other."""
+    """Only the epoch record stores a forced mode, since two copies could disagree."""
     log = Log(4)
     result: Any = log.client(ModeSetRequest("Datacenter"))
     assert isinstance(result, Failure)

@@ -1,4 +1,4 @@
-"""The key space against a twin that keeps a copy of everything for every revision."""
+"""Compares the key space with a model that keeps a full copy for every revision."""
 
 from __future__ import annotations
 
@@ -121,9 +121,9 @@ def run(store: KeyStore, operation: Any) -> Any:
 def test_everything_answers_as_the_twin_does(
     counted_max: int, steps: list[Any], again: int, answer_bytes: int
 ) -> None:
-    """Any operations and pauses; a restart from the records in between changes nothing.
+    """Random operations and pauses. A restart from the records in between changes nothing.
 
-    Neither does what does not fit an answer, nor how keys are counted.
+    Neither do the size limit of answers or the way keys are counted.
     """
     with pytest.MonkeyPatch.context() as patches:
         patches.setattr("dwcp_replica.store.mvcc.COUNTED_MAX", counted_max)
@@ -159,7 +159,7 @@ def _compare_with_the_twin(steps: list[Any], again: int, answer_bytes: int) -> N
 
 @given(STEPS)
 def test_what_is_compacted_goes_and_nothing_else(steps: list[Any]) -> None:
-    """After the collection as many bytes are stored as the versions that can be read have."""
+    """After garbage collection, the stored bytes equal the size of the readable versions."""
     store, records = make()
     for step in steps:
         if not isinstance(step, int | CompactionRequest):
@@ -271,7 +271,7 @@ def test_answers_that_do_not_fit_are_refused_before_anything_changes() -> None:
 
 
 def test_a_transaction_that_can_not_be_answered_changes_nothing() -> None:
-    """Its last read finds no room, after its puts and deletions were done."""
+    """Its last read exceeds the answer limit, after its puts and deletions were applied."""
     store, records = make()
     run(store, LeaseGrantRequest(60, 7))
     run(store, PutRequest(b"old", bytes(1000), lease=7))
@@ -356,7 +356,7 @@ def test_transactions_nest_as_deep_as_etcd_counts(depth: int) -> None:
 
 
 def test_a_page_of_a_large_listing_looks_at_few_keys() -> None:
-    """Now, and at the revision at which a client began to list, after further writes."""
+    """Both at the current revision and, after more writes, at the one where the listing began."""
     store, _ = make()
     for i in range(5000):
         run(store, PutRequest(b"k%05d" % i))

@@ -1,4 +1,4 @@
-"""Records: an ordered map with a digest of its content alone, in memory and on disk."""
+"""Records: an ordered map whose digest depends only on its content, in memory and on disk."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ STEPS = st.lists(
 
 
 def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes, bytes]) -> None:
-    """Take a step with all of them."""
+    """Apply one step to every implementation and to the model."""
     match step:
         case ("set", int(number), bytes(value)):
             model[b"%02d" % number] = value
@@ -115,9 +115,9 @@ def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes
 @settings(max_examples=60)
 @given(STEPS)
 def test_both_kinds_behave_as_a_dictionary(steps: list[tuple[object, ...]]) -> None:
-    """Sets, removals, scans both ways, commits in between: the same in memory and on disk.
+    """Sets, removals, scans in both directions and commits act the same in memory and on disk.
 
-    On disk what comes in runs is digested early, and may change afterwards.
+    On disk, consecutive records are digested early, and may change afterwards.
     """
     with TemporaryDirectory() as directory:
         disk = LmdbRecords(Path(directory), digest_every=4)

@@ -1,4 +1,4 @@
-"""Each envelope is executed at most once, whatever is repeated, reordered or made up."""
+"""Each envelope is executed at most once, despite duplicates, reordering and forgeries."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def failure(outcome: Outcome) -> EnvelopeFailure:
 
 
 def assert_refused(driver: Driver, item: Envelope, code: int) -> EnvelopeFailure:
-    """Refused, and nothing but the applied index changed."""
-    driver.apply()  # what time alone collects
+    """Assert that the envelope is refused, and that only the applied index changes."""
+    driver.apply()  # first collect whatever has expired anyway
     before = dict(driver.store.records())
     outcome = driver.one(item)
     after = dict(driver.store.records())
@@ -187,7 +187,7 @@ def test_window() -> None:
 
 
 def test_a_refusal_is_repeated() -> None:
-    """The log takes the same envelope only once, so a lost answer must come from what is held."""
+    """The log accepts an envelope only once, so a lost answer must come from stored state."""
     driver = Driver()
     session = driver.open()
     for item in (envelope(session, 65, PUT), open_envelope(2, NOW_MS + 60 * MINUTE_MS)):
@@ -264,7 +264,7 @@ def test_dropped_answer_of_a_write_says_that_it_was_executed() -> None:
 
 
 def test_a_large_read_is_answered_at_once_when_it_is_repeated() -> None:
-    """Every replica answers from what it holds: the log does not take the same envelope twice."""
+    """Every replica answers from its own state, since the log accepts an envelope only once."""
     driver = small_replies()
     session = driver.open()
     driver.one(envelope(session, 1, PutRequest(b"k", bytes(2000))))
@@ -298,7 +298,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_no_delivery_executes_an_envelope_twice(steps: list[tuple[int, int, int]]) -> None:
-    """Each (sequence, content) writes a key of its own, whose version counts executions."""
+    """Each (sequence, content) writes its own key, whose version counts the executions."""
     driver = Driver()
     session = driver.open()
     accepted: dict[int, int] = {}

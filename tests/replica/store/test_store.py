@@ -64,9 +64,9 @@ GOLDEN = "263bf804e5ee52ea808705d5cbf3e6c433d5fb2e86b5de04a466af6a6fc2d037"
 
 
 def test_golden_digest() -> None:
-    """The digest of a fixed history: the same on every platform, version and hash seed.
+    """The digest of a fixed history is the same on every platform, version and hash seed.
 
-    It changes only with the state's format, and then no old replica agrees with a new one.
+    It changes only with the state format, and then old and new replicas no longer agree.
     """
     driver = Driver()
     scenario(driver)
@@ -92,7 +92,7 @@ def test_digest_sees_every_byte_of_every_record() -> None:
 
 
 def test_records_that_go_leave_the_digest() -> None:
-    """Acknowledged replies, closed and expired sessions: each known to the digest before."""
+    """Acknowledged replies, and closed and expired sessions. Each was in the digest before."""
     driver = Driver()
     alice, bob = driver.open(), driver.open(BOB)
 
@@ -151,9 +151,9 @@ EVENTS = st.lists(
 def test_incremental_digest_equals_from_scratch_and_replay(
     events: list[tuple[object, ...]],
 ) -> None:
-    """Whenever it is asked, the digest is that of all records, and of a replay asked once.
+    """The incremental digest always equals one computed from scratch, and that of a replay.
 
-    So it is for a store that was stopped and started again between any two envelopes.
+    This also holds for a store that was restarted between any two envelopes.
     """
     driver, replay = Driver(), Store(GENESIS)
     kept = MemoryRecords()

@@ -1,4 +1,4 @@
-"""Strategies for documents' conflicts as replicated state: who may set them, and which."""
+"""Conflict strategies for documents as replicated state: who may set them, and to what."""
 
 from __future__ import annotations
 

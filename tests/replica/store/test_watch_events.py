@@ -1,4 +1,4 @@
-"""Events of a watch: as the twin saw them happen, in pages of any size, and after compaction."""
+"""Watch events match the model's, in pages of any size and after compaction."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def play(store: KeyStore, twin: Twin, steps: list[Any]) -> None:
 
 
 def pages(store: KeyStore, pull: Pull, bytes_max: int, events_max: int) -> list[WatchEvent]:
-    """All pages of a watch, each pulled where the one before ended."""
+    """All pages of a watch, each pulled from where the previous one ended."""
     found: list[WatchEvent] = []
     after = pull.after
     for _ in range(1000):
@@ -78,7 +78,7 @@ def test_a_watch_below_the_compaction_is_told_so() -> None:
 
 
 def test_a_put_and_a_deletion_in_one_revision_are_both_seen() -> None:
-    """etcd lets a nested transaction delete what another one before it has put."""
+    """etcd lets a nested transaction delete a key that an earlier one has put."""
     store, _ = make()
     put, delete = PutRequest(b"k", b"brief"), DeleteRangeRequest(b"a", b"z")
     inner = (TxnRequest(success=(put,)), TxnRequest(success=(delete,)))

@@ -1,4 +1,4 @@
-"""The chart's copy of the definition is the generated one."""
+"""The chart's copy of the CRD matches the generated one."""
 
 from __future__ import annotations
 

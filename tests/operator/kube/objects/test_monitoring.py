@@ -18,7 +18,7 @@ _WORDS = re.compile(r"\bdwcp_[a-z0-9_]+")
 
 
 def served() -> set[str]:
-    """Names of samples that a replica's /metrics shows."""
+    """The sample names in a replica's /metrics."""
     names = set()
     for family in ReplicaMetrics().registry.collect():
         if family.type == "counter":

@@ -108,7 +108,7 @@ def test_what_the_operator_adds_does_not_change_the_revision() -> None:
 
 
 def test_a_new_operator_finds_the_pods_of_older_ones_unchanged() -> None:
-    """These were computed by the first version: another value would restart every member."""
+    """The first operator version computed these hashes. Changing them restarts every member."""
     older = {
         "ff5f444370be1293": {},
         "e989aceddd0c4910": {"image": "other:2", "resources": {"limits": {"memory": "1Gi"}}},

@@ -24,7 +24,7 @@ def key(name: str) -> HashSigner:
 
 
 def ordered(talk: Conversation, clients: Mapping[str, bytes]) -> None:
-    """Have one more epoch, with these clients."""
+    """Start a new epoch with these clients."""
     chain = RecordChain(talk.genesis, talk.verifier)
     assert chain.extend(talk.replicas[0].certified) is None
     talk._act(0, Order(clients_order(chain, clients, talk.admin)))
@@ -54,7 +54,7 @@ def test_every_member_has_the_same_clients_after_an_order(protocol: Protocol) ->
 
 
 def test_requests_may_wait_longer_from_an_epoch_on() -> None:
-    """A silent primary is given up later then; the next order about clients leaves that alone."""
+    """A silent primary is then replaced later. The next client order keeps the timeout."""
     talk = Conversation(timeout_ms=400)
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
     talk._act(0, Order(clients_order(chain, web, talk.admin, request_timeout_ms=5000)))

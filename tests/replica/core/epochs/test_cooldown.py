@@ -1,4 +1,4 @@
-"""How often automatic switches may happen: the worst case is counted, not argued."""
+"""How often automatic switches can happen, counted for the worst case."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_24_healthy_hours_forgive_and_waiting_is_not_health() -> None:
 
 
 def test_a_leader_that_always_fails_causes_few_switches_in_30_days() -> None:
-    """Raft is tried as soon as it may be, and given up 5 s later, for 30 days."""
+    """For 30 days, Raft is retried as early as allowed and abandoned 5 s later."""
     now_ms, switches, state = 0, 0, Cooldown()
     while now_ms < 30 * DAY_MS:
         switches += 1

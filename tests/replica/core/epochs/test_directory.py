@@ -1,4 +1,4 @@
-"""Numbers of peers, over more epochs than a cluster sees in years."""
+"""Peer numbering, over more epochs than a cluster sees in years."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From one epoch to the next: every trigger, every message lost, every member restarted."""
+"""Epoch switches with every trigger, with any message lost, and with any member restarted."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def epochs(talk: Conversation) -> list[int]:
 
 
 def goes_on(talk: Conversation, value: str, members: list[int] = SAME) -> None:
-    """A request is executed everywhere, once."""
+    """Assert that a new request is executed exactly once on every member."""
     talk.submit(members[1], "b", value)
     talk.wait(1500)
     for member in members:
@@ -60,7 +60,7 @@ def test_the_admin_refreshes_the_epoch() -> None:
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_a_next_leader_that_is_down_costs_little_time(protocol: Protocol) -> None:
-    """It would lead the slot and the epoch: the others give it up in a fraction of a timeout."""
+    """It would lead the slot and the epoch. The others replace it in a fraction of a timeout."""
     timeout_ms = 2000
     talk = served(timeout_ms=timeout_ms)
     talk.wait(3 * timeout_ms)  # until then, others may still be connecting
@@ -129,11 +129,11 @@ def resigned(talk: Conversation, header: Header, member: int, **changes: object)
 
 
 def test_a_view_begun_twice_from_starts_of_different_length_is_a_proof() -> None:
-    """The two first entries stand at different indexes: comparing by index would miss it."""
+    """The two first entries have different indexes, so comparing by index would miss it."""
     talk = served(3)
     entries = [getattr(record, "entry", None) for record in talk.records[1]]
     chain = [e.header for e in entries if e is not None]
-    other = resigned(talk, chain[0], 0, batch=bytes(32))  # a second beginning, below
+    other = resigned(talk, chain[0], 0, batch=bytes(32))  # a rival first entry, at a lower index
     proof = Fork(other, tuple(chain[:3]))
     talk.receive(1, 2, proof)
     talk.wait(500)
@@ -159,7 +159,7 @@ def test_what_is_no_fork_convicts_nobody(case: str) -> None:
     assert talk.replicas[1].standing().evidence == ()
 
 
-# --- one honest seal leads to all --------------------------------------------------------------
+# --- one honest seal makes all members seal ----------------------------------------------------
 
 
 @pytest.mark.parametrize("reached", [0, 1, 2, 3])
@@ -172,7 +172,7 @@ def test_a_trigger_that_reached_one_member_reaches_all(reached: int) -> None:
 
 
 def test_a_seal_alone_ends_the_epoch_elsewhere() -> None:
-    """Its trigger is inside; nothing else got through."""
+    """The SEAL contains its trigger. No other message is delivered."""
     talk = served()
     talk.receive(1, 0, Panics((signed_panic(talk, 2), signed_panic(talk, 3))))
     seal = next(m for s, _, m in talk.step() if s == 1 and isinstance(m, Seal))
@@ -193,7 +193,7 @@ def test_a_sealed_replica_signs_nothing_in_its_log() -> None:
 
 
 def test_who_has_sealed_its_epoch_or_lacks_its_start_answers_no_linearizable_read() -> None:
-    """Others may be at work in the next epoch, and have confirmed writes there."""
+    """Others may already be in the next epoch, and may have confirmed writes there."""
     talk = served()
     before = talk.replicas[1].standing()
     assert before.shows_newest(before.applied)
@@ -208,7 +208,7 @@ def test_who_has_sealed_its_epoch_or_lacks_its_start_answers_no_linearizable_rea
 
 
 def test_the_seal_never_changes() -> None:
-    """Not by time, not by what arrives after it, not by a restart."""
+    """Neither time, nor later messages, nor a restart changes it."""
     talk = served(3)
     talk.isolate(1)
     talk._act(1, Received(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
@@ -235,7 +235,7 @@ def tick(talk: Conversation) -> object:
 
 @pytest.mark.parametrize("down", [0, 1, 2, 3])
 def test_one_member_may_be_down(down: int) -> None:
-    """Also the leader, and the slot's first primary (member 1 for epoch 1)."""
+    """Even the leader, or the slot's first primary (member 1 for epoch 1)."""
     talk = served(3, interval=2)
     talk.crash(down)
     to = (down + 1) % 4
@@ -310,7 +310,7 @@ def test_all_restart_in_the_middle_of_a_switch(rounds: int) -> None:
 
 @pytest.mark.parametrize("member", [0, 1, 2, 3])
 def test_every_prefix_of_the_records_resumes(member: int) -> None:
-    """A replica that lost nothing it had promised goes on from wherever its disk ends."""
+    """A replica that kept all its promises on disk resumes from wherever its log ends."""
     talk = served(2, interval=2)
     talk.order(SAME)
     talk.wait(500)
@@ -385,7 +385,7 @@ def test_a_leader_alone_switches_nothing(reason: str) -> None:
 
 
 def test_a_switch_is_not_padded() -> None:
-    """Every SEAL shows it, and a quorum of them must fit a frame."""
+    """Every SEAL includes it, and a quorum of SEALs must fit in one frame."""
     talk = served()
     stamp_ms = WALL_MS + talk.now_ms
     honest = proposal(talk, Batch(stamp_ms, (), order(talk)))
@@ -407,7 +407,7 @@ def test_f_plus_one_members_may_ask_for_a_refresh() -> None:
 
 @pytest.mark.parametrize("what", ["order", "requests"])
 def test_a_primary_that_keeps_a_switch_back_is_replaced(what: str) -> None:
-    """It does all else, so that only the switch itself can depose it."""
+    """It does everything else correctly, so only the withheld switch can get it replaced."""
     talk = served()
     kept = (order(talk),) if what == "order" else requests(talk, [2, 3]).requests
     for message in kept:
@@ -424,7 +424,7 @@ def test_a_primary_that_keeps_a_switch_back_is_replaced(what: str) -> None:
 
 
 def test_a_request_that_everybody_missed_is_repeated() -> None:
-    """The primary does not hear the mute member, and what others say for it is lost at first."""
+    """The primary never gets the mute member's request, and the first relayed copies are lost."""
     talk = served()
     talk.crash(3)
     talk.damaged[3] = "damaged tail"

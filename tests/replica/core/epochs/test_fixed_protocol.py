@@ -21,7 +21,7 @@ def present(talk: Conversation, member: int = 0) -> EpochRecord:
 
 
 def ran(talk: Conversation) -> tuple[int, str, str | None]:
-    """Epoch, protocol and what is held: the same for all."""
+    """The epoch, protocol and forced protocol, which must be the same on all members."""
     found = {(r.epoch, r.protocol, r.forced) for r in (present(talk, m) for m in SAME)}
     assert len(found) == 1
     return found.pop()
@@ -30,7 +30,7 @@ def ran(talk: Conversation) -> tuple[int, str, str | None]:
 @pytest.mark.parametrize("made", ["pbft", "raft"])
 @pytest.mark.parametrize("forced", ["pbft", "raft"])
 def test_a_forced_protocol_is_held_until_released(made: Protocol, forced: Protocol) -> None:
-    """The predecessor's forced mode was lost on the next detection."""
+    """The predecessor project lost a forced mode at the next detection."""
     talk = Conversation(protocol=made)
     talk.order(SAME, protocol=forced, hold="force")
     talk.wait(300)

@@ -25,7 +25,7 @@ def served(protocol: Protocol = "pbft") -> Conversation:
 
 
 def rekeyed(talk: Conversation, member: int) -> None:
-    """One more epoch, with another key for a member."""
+    """Start a new epoch in which a member has a new key."""
     key = talk.rekey(member).public_key
     talk.order(SAME, to=(member + 1) % 4)
     talk.wait(1000)
@@ -35,7 +35,7 @@ def rekeyed(talk: Conversation, member: int) -> None:
 
 
 def goes_on(talk: Conversation, value: str) -> None:
-    """Something new is executed by everybody who is up."""
+    """Assert that every running member executes a new request."""
     up = [i for i in range(4) if i not in talk.down]
     talk.submit(up[0], "a", value)
     talk.wait(1000)
@@ -133,7 +133,7 @@ def adopt_where_settled(talk: Conversation) -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_keys_change_while_members_crash_and_come_back(seed: int) -> None:
-    """Whenever one of them is down: nothing is repeated, all agree, and everybody votes again."""
+    """Whenever the crashes happen, nothing is executed twice, all agree, and all vote again."""
     dice = Random(f"keys {seed}")
     talk = Conversation(interval=5, protocol=dice.choice(["pbft", "raft"]))
     talk.wait(1000)
@@ -156,7 +156,7 @@ def test_keys_change_while_members_crash_and_come_back(seed: int) -> None:
         adopt_where_settled(talk)
     for member in list(talk.down):
         talk.restart(member)
-    for _ in range(4):  # as the admin does: until whatever key was made last is named
+    for _ in range(4):  # like the admin: retry until the record lists the newest key
         talk.wait(4000)
         adopt_where_settled(talk)
         if all(keys.following is None for keys in talk.keys):

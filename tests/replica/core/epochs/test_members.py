@@ -1,4 +1,4 @@
-"""Members that come, go, lag, or lost the tail of their log."""
+"""Members that join, leave, lag, or have lost the tail of their log."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_a_lost_tail_is_made_good_by_an_epoch() -> None:
 
 
 def test_a_lost_tail_waits_for_an_epoch_above_the_one_that_others_prove() -> None:
-    """Another epoch begins while it asks: it may have voted there, and stays mute in it."""
+    """Another epoch has begun in the meantime. It may have voted there, so it stays mute."""
     talk = served(3)
     talk.isolate(2)
     talk.order(FOUR)
@@ -149,7 +149,7 @@ def test_refreshes_on_request_wait_for_the_cooldown() -> None:
 
 @pytest.mark.parametrize("member", FOUR)
 def test_own_tail_is_not_taken_for_final(member: int) -> None:
-    """Cut off with entries that nobody else has, it learns of two epochs at once (seed 505)."""
+    """Isolated with entries that nobody else has, it learns of two epochs at once (seed 505)."""
     talk = served(2)
     talk.isolate(member)
     talk.submit(member, "lost", "never")
@@ -168,8 +168,7 @@ def test_own_tail_is_not_taken_for_final(member: int) -> None:
 
 
 def test_entries_above_a_start_that_is_not_held_wait_for_it() -> None:
-    """Somebody shows them to a member that fetches what lies below: executed, they would be
-    executed first (run 2439)."""
+    """They arrive while earlier entries are being fetched, and must not run first (run 2439)."""
     talk = served(3)
     talk.isolate(3)
     talk.submit(0, "b", "unseen")

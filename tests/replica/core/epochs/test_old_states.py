@@ -1,6 +1,6 @@
-"""A member fetches the state of an ended epoch from one that is ahead, also after crashes.
+"""A member fetches an ended epoch's state from a member that is ahead, even after crashes.
 
-The present epoch has no stable checkpoint of its own yet, so the ended one's must do.
+The current epoch has no stable checkpoint yet, so the ended epoch's checkpoint is used.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ FOUR = [0, 1, 2, 3]
 
 
 def refreshed(entries: int = 9) -> Stateful:
-    """Members with a state each, in an epoch that has just begun."""
+    """Members that each have a state, in an epoch that has just begun."""
     talk = Stateful(interval=4)
     talk.open()
     for number in range(entries):
@@ -38,14 +38,14 @@ def shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> l
 
 
 def checkpoint_shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> int:
-    """The index of the one checkpoint that a member shows."""
+    """The index of the only checkpoint that a member offers."""
     (found,) = shown(talk, member, asked)
     assert isinstance(found, StableCheckpoint)
     return found.certificate.header.index
 
 
 def loses_its_state(talk: Stateful, member: int) -> None:
-    """Down with an empty state, and a log that restarts above a checkpoint."""
+    """Stop a member, empty its state, and make its log start above a checkpoint."""
     talk.records[member] = talk.replicas[member].durable()
     talk.crash(member)
     talk.committed[member] = None
@@ -82,11 +82,11 @@ def test_a_stateless_member_gets_the_checkpoint_of_the_ended_epoch() -> None:
 
 
 def test_who_crashes_while_it_fetches_the_start_state_votes_only_when_it_has_it() -> None:
-    """Its history leads to the epoch's start, and nothing says that the epoch had begun there."""
+    """Its log reaches the epoch's start, but has no record that it entered the epoch."""
     talk = refreshed()
     talk.replicas[
         3
-    ]._core.phase = EpochPhase.FETCHING  # as one that has the entries, and fetches the state
+    ]._core.phase = EpochPhase.FETCHING  # it has the entries, and is fetching the state
     loses_its_state(talk, 3)
     talk.restart(3)
     assert talk.replicas[3].standing().waiting
@@ -102,7 +102,7 @@ def test_who_crashes_while_it_fetches_the_start_state_votes_only_when_it_has_it(
 
 
 def is_vote(message: object) -> bool:
-    """True for what binds its sender to an entry."""
+    """True for a message that binds its sender to an entry."""
     return isinstance(message, Prepare | Commit)
 
 
@@ -144,7 +144,7 @@ def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
 
 
 def _older_checkpoint(talk: Stateful) -> StableCheckpoint:
-    """One below the newest, that all have forgotten by now."""
+    """The second-newest checkpoint, which all members have discarded by now."""
     past = talk.replicas[0]._keeper.past
     index = sorted(past.checkpoints)[-2]
     body = past.history.body_at(index)

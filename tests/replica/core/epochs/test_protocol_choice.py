@@ -50,7 +50,7 @@ def in_raft_by_wish() -> Conversation:
 
 
 def test_a_switch_that_a_laggard_did_not_wish_for_is_no_fail_over() -> None:
-    """Two ask for PBFT; the others had wished for Raft last, and may all go back at once."""
+    """Two ask for PBFT. The others last preferred Raft, so all may switch back immediately."""
     talk = in_raft_by_wish()
     talk.wish((0, 1), "pbft", "raft")
     talk.wait(500)
@@ -79,7 +79,7 @@ def test_after_a_fail_over_the_way_back_is_longer_each_time() -> None:
 
 
 def test_who_is_pinned_to_the_first_protocol_goes_back_and_no_sooner_than_its_cool_down() -> None:
-    """Two of four are, so that the others' wishes could move the cluster to and fro forever."""
+    """Two of four are pinned. Without the cool-down, the cluster could flap forever."""
     talk = in_raft_by_wish()
     record = talk.replicas[0].standing().record
     wish = first_protocol(talk.genesis, record)

@@ -1,4 +1,4 @@
-"""Epochs of Raft end too, and each protocol follows the other: nothing is lost or repeated."""
+"""Raft epochs end too, and the protocols alternate. No request is lost or executed twice."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def standings(talk: Conversation) -> list[tuple[int, str]]:
 
 
 def goes_on(talk: Conversation, value: str, to: int = 1) -> None:
-    """A request is executed everywhere, once."""
+    """Assert that a new request is executed exactly once on every member."""
     talk.submit(to, "b", value)
     talk.wait(1500)
     for member in SAME:
@@ -98,7 +98,7 @@ def test_panics_of_f_plus_one_members_bring_pbft_after_raft() -> None:
 
 
 def test_a_panic_wins_over_a_switch_to_raft() -> None:
-    """The SEALs hold PANICs: the protocol is PBFT whatever the SWITCH says."""
+    """The SEALs contain PANICs, so the protocol is PBFT whatever the SWITCH says."""
     talk = served("raft")
     talk.order(SAME, protocol="raft")
     talk.alarm(2)
@@ -129,12 +129,12 @@ def test_a_raft_leader_that_equivocates_is_followed_by_pbft_and_never_leads() ->
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize("down", [0, 1, 2, 3])
 def test_one_member_may_be_down(protocol: Protocol, down: int) -> None:
-    """Also the leader, the slot's first primary, and the next epoch's leader (member 1)."""
+    """Even the leader, the slot's first primary, or the next epoch's leader (member 1)."""
     talk = served(protocol, 3, interval=2)
     talk.crash(down)
     to = (down + 1) % 4
     up = [m for m in SAME if m != down]
-    for _ in range(3):  # an order is for the leader to propose; whoever leads hears it
+    for _ in range(3):  # only a leader can propose an order, so retry until one gets it
         talk.order(SAME, to=to, protocol=OTHER[protocol])
         talk.wait(3000)
     told = {standings(talk)[m] for m in up}
@@ -204,7 +204,7 @@ def test_every_prefix_of_the_records_resumes(member: int) -> None:
 
 
 def test_a_seal_after_an_election_shows_certificates_by_digest() -> None:
-    """The start is recovered across Raft's terms, also by a member that missed the second one."""
+    """The start is recovered across Raft terms, even by a member that missed the second term."""
     talk = served("raft", 2)
     talk.isolate(3)
     talk.hand_over(0)
@@ -255,7 +255,7 @@ ALL = frozenset({"Vote", "Append", "Appended", "Prepare"})
     [(ALL, PanicReason.ELECTIONS_FAILED), (ALL | {"PreVote"}, PanicReason.STARVED)],
 )
 def test_a_raft_that_gets_nowhere_ends_in_pbft(lost: frozenset[str], reason: PanicReason) -> None:
-    """Candidates are heard, but votes for them are not; or nobody even says that it would vote."""
+    """Candidates' requests arrive, but either the votes or the pre-votes are lost."""
     talk = served("raft")
     talk.crash(0)
     envelope = talk.submit(1, "w", "waits")
@@ -272,7 +272,7 @@ def test_a_raft_that_gets_nowhere_ends_in_pbft(lost: frozenset[str], reason: Pan
 
 
 def lose(talk: Conversation, lost: frozenset[str], ms: int, events: list[object]) -> None:
-    """Let time pass, while messages of these kinds are lost; notes what the engines report."""
+    """Let time pass while dropping messages of these kinds. Record the engines' events."""
     for replica in talk.replicas:
         proper = replica.step
 
@@ -312,7 +312,7 @@ def test_a_message_of_an_ended_raft_epoch_never_counts() -> None:
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_what_waited_during_a_switch_is_passed_on_at_once(protocol: Protocol) -> None:
-    """Not a heartbeat later: member 3 got it, and member 1 leads the next epoch."""
+    """It does not wait for a heartbeat. Member 3 has the request; member 1 is the next leader."""
     talk = served("raft")
     talk.order(SAME, protocol=protocol)
     while not talk.replicas[3].standing().sealed:

@@ -23,7 +23,7 @@ def slot_vote(talk: Conversation, phase: SlotPhase, view: int, value: bytes) -> 
 
 @pytest.mark.parametrize("phase", ["slot-prepare", "slot-commit"])
 def test_votes_for_many_views_stop_nobody(phase: SlotPhase) -> None:
-    """A member knows what was decided, and not yet the value; then a liar votes in more views."""
+    """A member knows the decision but not yet its value. Then a liar votes in more views."""
     talk = Conversation()
     receive = talk.receive
     missed: list[PeerMessage] = []

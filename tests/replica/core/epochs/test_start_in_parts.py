@@ -1,4 +1,4 @@
-"""An epoch's start is held beside the log until it is decided; catch-up may bring a part of it."""
+"""An epoch's start is kept outside the log until it is decided. Catch-up may fetch part of it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_decided_start_is_taken_though_catch_up_has_brought_a_part_of_it() -> 
     start = talk.replicas[0]._core.log.slots(0)
     late = talk.replicas[3]._core
     assert (late.final, len(start)) == (2, 3)
-    late.ending.slot.starts[bytes(32)] = start  # as it was accepted when nothing was final here
+    late.ending.slot.starts[bytes(32)] = start  # as if accepted before anything was final here
     record = msgspec.structs.replace(
         talk.genesis, epoch=1, start_index=3, start_hash=start[-1].hash
     )

@@ -1,4 +1,4 @@
-"""Epochs whose members trust each other (`Crash`): the same ends, with majorities as quorums."""
+"""Epoch switches under `Crash` trust: epochs end the same way, with majorities as quorums."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def epochs(talk: Conversation) -> list[int]:
 
 
 def goes_on(talk: Conversation, value: str, members: list[int]) -> None:
-    """A request is executed by all members, once."""
+    """Assert that a new request is executed exactly once on every member."""
     talk.submit(members[-1], "b", value)
     talk.wait(2500)
     for member in members:
@@ -102,13 +102,13 @@ def test_a_lost_tail_is_made_good_by_another_epoch() -> None:
     talk.wait(6000)
     standing = talk.replicas[2].standing()
     assert (standing.mute, standing.epoch) == (None, 1)
-    talk.crash(0)  # its vote counts again: the others could do nothing without it
+    talk.crash(0)  # member 2's vote counts again: there is no quorum without it
     talk.wait(3000)
     goes_on(talk, "after", [1, 2])
 
 
 def forgotten(talk: Conversation, member: int, kept: int) -> None:
-    """A disk that had said "durable" has lost all but the first entries, and nobody notices."""
+    """A disk silently loses all but the first entries, after reporting them as durable."""
     records = talk.records[member]
     entries = [i for i, record in enumerate(records) if isinstance(record, EntryRecord)]
     talk.crash(member)
@@ -118,7 +118,7 @@ def forgotten(talk: Conversation, member: int, kept: int) -> None:
 
 @pytest.mark.parametrize("more", [0, 5], ids=["shorter", "longer"])
 def test_a_start_that_lacks_what_was_executed_halts_the_replica(more: int) -> None:
-    """Two of three disks lied: the third member is the only witness, and says so by stopping."""
+    """Two of three disks lost data. Only the third member can notice, and it halts."""
     talk = served(3, interval=100)
     assert talk.values(0) == [b"0", b"1", b"2"]
     talk.isolate(0)

@@ -1,4 +1,4 @@
-"""The brief's thresholds as a table; hysteresis, dwell, cool-down, force and pin."""
+"""The specified thresholds as a table, plus hysteresis, dwell, cool-down, force and pin."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ RULES = Rules()
         (50.001, 10, Mode.INTERNET),
         (1, 0.999, Mode.INTERNET),
         (25, 0.5, Mode.INTERNET),
-        (1, None, None),  # near, but nobody knows how wide: no data centre yet
+        (1, None, None),  # low latency, but unknown bandwidth: not Datacenter yet
         (25, None, Mode.HYBRID),
         (120, None, Mode.INTERNET),
         (None, 10, None),
@@ -114,7 +114,7 @@ def test_a_forced_mode_is_honoured_at_once_and_until_it_is_released() -> None:
     decision, switch = consider(decision, network(1), 1, RULES)
     assert switch == Switch(Mode.INTERNET, "forced", network(1))
     decision = switched(decision, Mode.INTERNET, 1)
-    for now_ms in range(10_000, 1_000_000, 10_000):  # lost on the next detection, once
+    for now_ms in range(10_000, 1_000_000, 10_000):  # the next detection used to undo it
         decision, switch = consider(decision, network(1), now_ms, RULES)
         assert switch is None
     decision = force(decision, None)

@@ -1,4 +1,4 @@
-"""One link: round trips that busy processes do not colour, loss in shares, rates only if true."""
+"""Measuring one link: round-trip time unaffected by busy processes, loss ratio, and bandwidth."""
 
 from __future__ import annotations
 

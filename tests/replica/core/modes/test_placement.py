@@ -1,4 +1,4 @@
-"""When a leader hands over to one that is quicker, and whom it does not believe."""
+"""When a leader hands over to a faster member, and which reports it does not trust."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Row = list[int | None]
 
 
 def apart(n: int, far: int, *, rtt_us: int = 2_000, far_us: int = 80_000) -> list[Row]:
-    """Members that stand together, but for one."""
+    """Round-trip times of members that are all close together, except for one."""
     return [
         [0 if i == j else far_us if far in (i, j) else rtt_us for j in range(n)] for i in range(n)
     ]
@@ -71,7 +71,7 @@ def test_a_leader_does_not_move_for_little() -> None:
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_no_liar_looks_quicker_than_it_is(protocol: Protocol) -> None:
-    """Whatever one of four says of its own links, in 300 networks. It can look slower."""
+    """Whatever one of four reports about its links, in 300 networks. It can only look slower."""
     dice = Random("placement")
     for _ in range(300):
         spots = [(dice.randrange(200_000), dice.randrange(200_000)) for _ in range(4)]
@@ -95,7 +95,7 @@ def test_the_lead_is_given_away_once_in_a_while_and_more_seldom_when_it_comes_ba
     turns = Turns(wait_ms=100, since_ms=0)
     gave = []
     for now_ms in range(1, 10_000):
-        # it comes back at once, every time
+        # leadership returns immediately, every time
         if turns.note_role(now_ms, leads=now_ms % 2 == 0, rotates=True):
             turns.gave(now_ms)
             gave.append(now_ms)

@@ -1,4 +1,4 @@
-"""Predictions: the floors in message delays, the best leader, and what makes no sense."""
+"""Latency predictions: lower bounds in message delays, the best leader, and invalid input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One figure per replica and quantity; the median of the replicas, whatever f of them say."""
+"""One value per replica and metric, and the median across replicas, whatever f of them report."""
 
 from __future__ import annotations
 

@@ -25,5 +25,5 @@ def test_an_answer_counts_though_another_question_followed() -> None:
 
 
 def answer(entry: Entry) -> Bodies:
-    """The body of an entry, as a member gives it."""
+    """The body of an entry, as a member sends it."""
     return Bodies((entry.body,))

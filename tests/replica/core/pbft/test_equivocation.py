@@ -1,4 +1,4 @@
-"""A primary that signs two proposals for one place is convicted at its first such entry."""
+"""A primary that signs two proposals for one index is convicted at the first such entry."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_everyone_learns_it_from_one_entry(late: bool) -> None:
     sent = lying(talk)
     for member, message in sent[1:] if late else sent:
         talk.receive(member, 0, message)
-    if late:  # member 1 hears the others' votes, and only then its own proposal
+    if late:  # member 1 receives the others' votes before its own proposal
         for source, target, message in talk.step():
             talk.receive(target, source, message)
         talk.receive(1, 0, sent[0][1])
@@ -130,7 +130,7 @@ def test_a_forged_proof_convicts_nobody(kind: VoteKind) -> None:
 
 
 def test_votes_convict_as_they_come_in() -> None:
-    """Nobody has to hand the proof over: the second vote is enough."""
+    """Nobody has to send a proof: the second vote is enough."""
     talk = Conversation(interval=2)
     scope = scope_of(talk.genesis, talk.genesis)
     talk.submit(0, "a", "1")

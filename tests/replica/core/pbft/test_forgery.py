@@ -28,7 +28,7 @@ STRANGER = HashSigner(digest("stranger"))
 
 
 def refusals(talk: Conversation, member: int, sender: int, message: PeerMessage) -> list[str]:
-    """Hand a message over; it must change nothing; the reasons why it was refused."""
+    """Deliver a message, assert that it changes nothing, and return the refusal reasons."""
     before = talk.replicas[member].standing()
     ready = talk.replicas[member].step(Received(sender, message))
     assert not ready.persist
@@ -55,7 +55,7 @@ def proposal(
 
 
 def test_forged_pre_prepare_and_ghost_commits_execute_nothing() -> None:
-    """The predecessor executed a forged proposal after three commits of members it had not."""
+    """The predecessor project executed a forged proposal after three commits by non-members."""
     talk = Conversation()
     forged = proposal(talk, STRANGER)
     assert refusals(talk, 1, 0, forged) == ["signature"]
@@ -116,7 +116,7 @@ def test_a_bad_proposal_is_refused(make: Change, reason: str) -> None:
 
 
 def twice(talk: Conversation) -> Batch:
-    """Executed twice at one index, an envelope would be answered in two ways by honest members."""
+    """If an envelope ran twice at one index, honest members would give two different answers."""
     return Batch(WALL_MS + talk.now_ms, (talk.envelope("a", "1"),) * 2)
 
 
@@ -152,7 +152,7 @@ def test_a_vote_counts_once() -> None:
 
 
 def test_a_prepare_of_the_primary_is_refused() -> None:
-    """Its proposal is its vote; a second one would be counted twice."""
+    """Its proposal is its vote, so a prepare would count it twice."""
     talk = Conversation()
     talk.submit(0, "a", "1")
     header = next(m for _, _, m in talk.step() if isinstance(m, PrePrepare)).entry.header

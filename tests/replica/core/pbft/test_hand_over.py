@@ -1,4 +1,4 @@
-"""Whither a primary gives its lead: to the next one, and only if the way to the goal is clear."""
+"""Hand-over: a primary passes the lead to the next member, and only if the target is reachable."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def views(talk: Conversation) -> set[int]:
 
 
 def settled(n: int = 4) -> Conversation:
-    """Everybody has said where it stands."""
+    """A cluster in which every member has sent its status."""
     talk = Conversation(n=n, timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.wait(300)

@@ -1,4 +1,4 @@
-"""A NEW-VIEW that waited for bodies, while catch-up has brought later views."""
+"""A NEW-VIEW that is still waiting for bodies when catch-up brings later views."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Choosy(Conversation):
 
 
 def waiting_for_bodies(n: int) -> Choosy:
-    """The last member holds NEW-VIEW(2), which member 1 has shown to it alone, and no bodies."""
+    """The last member has NEW-VIEW(2), which member 1 sent only to it, but not the bodies."""
     talk = Choosy(n=n, timeout_ms=400)
     last = n - 1
     talk.lost = lambda s, t, m: last in (s, t)
@@ -52,18 +52,17 @@ def waiting_for_bodies(n: int) -> Choosy:
 
 
 def only_catch_up(last: int, silent: int | None = None) -> Callable[[int, int, PeerMessage], bool]:
-    """The last member hears statuses and answers; `silent` is heard by nobody."""
+    """The last member receives only statuses and answers. All messages from `silent` are lost."""
     return lambda s, t, m: (
         s == silent or (last in (s, t) and not isinstance(m, Status | Fetch | Entries))
     )
 
 
 def test_a_view_that_was_overtaken_halts_nobody() -> None:
-    """Member 6 waits for the bodies of NEW-VIEW(2). View 2 fails; view 3 begins without member 1's
-    statement and goes on. Member 6 learns by catch-up what is final, in view 3; it then takes up
-    the NEW-VIEW of view 2 again, finds that its start does not extend what is final, and halts for
-    good. Nobody has lied.
-    """
+    """Regression test. Member 6 waits for the bodies of NEW-VIEW(2). View 2 fails, and view 3
+    starts without member 1's statement. Through catch-up, member 6 learns what is final in view 3.
+    It used to resume NEW-VIEW(2), find that its start does not extend the final entries, and halt
+    permanently, although nobody had lied."""
     talk = waiting_for_bodies(7)
     talk.lost = only_catch_up(6, silent=1)
     talk.wait(4000)
@@ -75,10 +74,9 @@ def test_a_view_that_was_overtaken_halts_nobody() -> None:
 
 
 def test_a_view_never_goes_back() -> None:
-    """As above, but the entry with which view 2 began is part of the final chain: the member enters
-    view 2 and signs in it after its log has passed to view 3 (epochs.md: term monotone; nothing
-    below the log's last term is signed).
-    """
+    """As above, but view 2's first entry is part of the final chain. The member must not enter view
+    2 and sign in it after its log has reached view 3 (epochs.md: terms only increase, and nothing
+    below the log's last term is signed)."""
     talk = waiting_for_bodies(4)
     talk.lost = lambda s, t, m: 3 in (s, t)
     talk.wait(150)

@@ -1,4 +1,4 @@
-"""What PBFT promises, one test for each sentence, in clusters of 4, 7, 10 and 13."""
+"""PBFT's guarantees, with one test for each, in clusters of 4, 7, 10 and 13."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def views(talk: Conversation) -> set[int]:
 
 
 def lose(talk: Conversation, lost: Callable[[int, int, PeerMessage], bool]) -> None:
-    """Let no message through for which `lost(target, sender, message)` is true."""
+    """Drop every message for which `lost(target, sender, message)` is true."""
     receive = talk.receive
 
     def maybe(target: int, sender: int, message: PeerMessage) -> None:
@@ -52,7 +52,7 @@ def lose(talk: Conversation, lost: Callable[[int, int, PeerMessage], bool]) -> N
 def ask_all(
     talk: Conversation, key: str, value: str, but: frozenset[int] = frozenset()
 ) -> Envelope:
-    """A client that asks every member, as it does when its answer is late."""
+    """Send a request to every member, as a client does when its answer is late."""
     envelope = talk.envelope(key, value)
     for member in range(talk.n):
         if member not in talk.down | but:
@@ -65,7 +65,7 @@ def ask_all(
 
 @every_size
 def test_a_quorum_is_enough_and_less_is_not(n: int) -> None:
-    """The cluster works with f members down. With one more down, it stops until that returns."""
+    """The cluster works with f members down. With one more down, it stops until one returns."""
     talk = Conversation(n)
     for member in range(n - faults(n), n):
         talk.crash(member)
@@ -84,7 +84,7 @@ def test_a_quorum_is_enough_and_less_is_not(n: int) -> None:
 
 @every_size
 def test_execution_is_in_order_whatever_the_network_does(n: int) -> None:
-    """Messages arrive in any order; every member executes the same, in the order of the chain."""
+    """Messages arrive in any order. Every member executes the same entries, in chain order."""
     for seed in range(5):
         talk, draw = Conversation(n), Random(seed)
         for number in range(6):
@@ -121,7 +121,7 @@ def test_a_request_to_a_backup_reaches_the_primary(n: int) -> None:
 
 
 def test_a_client_with_much_to_ask_does_not_keep_another_waiting() -> None:
-    """The next batch has what the other client asks, however much was there before it."""
+    """The next batch includes the other client's request, however long the queue is."""
     talk = Conversation()
     for number in range(400):
         talk._act(0, Submit(talk.envelope(f"k{number}", "x" * 50_000)))
@@ -159,7 +159,7 @@ def test_a_checkpoint_is_taken_every_hundred_entries_by_default() -> None:
 
 @every_size
 def test_nothing_is_proposed_above_the_high_water_mark(n: int) -> None:
-    """While no checkpoint gets stable the log stops growing; then it goes on."""
+    """The log stops growing while no checkpoint becomes stable, and resumes afterwards."""
     talk = Conversation(n, interval=2)
     high = WINDOW_INTERVALS * max(2, IN_FLIGHT_MAX)
     unstable = True
@@ -233,7 +233,7 @@ def test_what_all_have_lost_is_sent_again_without_a_view_change(
 
 @every_size
 def test_view_changes_run_while_a_view_change_runs_until_a_primary_works(n: int) -> None:
-    """The first f primaries are dead: each view change but the last fails, and is followed."""
+    """The first f primaries are dead, so each view change but the last fails and starts another."""
     f = faults(n)
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     for member in range(f):
@@ -285,7 +285,7 @@ def test_a_primary_that_ignores_one_request_is_replaced(n: int) -> None:
 def test_a_primary_that_censors_a_client_is_replaced(n: int) -> None:
     """The same in simulated runs: every operation of the client is answered, in a later view.
 
-    Some of these censors keep switches back instead, and nobody asks for one here.
+    Some of these censors withhold switches instead, but nobody requests a switch here.
     """
     setting = Setting(n=n, operations=12, liars={0: "censor"}, faults=())
     lives = [Simulation(setting.scenario(seed)) for seed in range(1, 6)]
@@ -301,7 +301,7 @@ def test_a_primary_that_censors_a_client_is_replaced(n: int) -> None:
 
 @every_size
 def test_a_new_view_comes_with_a_quorum_of_signed_statements(n: int) -> None:
-    """Every NEW-VIEW shows them in full, and one with a statement less is refused."""
+    """Every NEW-VIEW includes them in full, and is refused if one statement is missing."""
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -321,7 +321,7 @@ def test_a_new_view_comes_with_a_quorum_of_signed_statements(n: int) -> None:
 
 
 def test_a_restarted_primary_leads_on_only_where_it_has_said_nothing() -> None:
-    """What a primary proposes is durable first, so an empty log shows that it proposed nothing."""
+    """Proposals are persisted first, so an empty log means that the primary proposed nothing."""
     talk = Conversation()
     talk.wait(500)
     talk.restart(0)

@@ -1,4 +1,4 @@
-"""A second look at the start of views and at catch-up; more than one liar where f allows it."""
+"""More cases for view starts and catch-up, with several liars if f allows it."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def signed_change(talk: Conversation, member: int, view: int) -> ViewChange:
 
 
 def test_a_refused_new_view_changes_nothing() -> None:
-    """n = 7, members 0 and 1 lie. Member 6 has prepared an entry in view 1. It is shown a NEW-VIEW
-    for view 2 whose start holds and whose stamp does not: adopt() has replaced its log before the
-    stamp is checked, the NEW-VIEW is refused, and it is still active in view 1, without the entry.
-    The primary of view 1 proposes another for the same place, and the honest member votes twice.
-    """
+    """Regression test with n = 7, where members 0 and 1 lie. Member 6 has prepared an entry in view
+    1. It receives a NEW-VIEW for view 2 with a valid start and an invalid timestamp. adopt() used
+    to replace the log before checking the timestamp, which left the member active in view 1 without
+    the entry. When the primary proposed another entry for that index, the honest member voted
+    twice."""
     talk = Conversation(n=7, timeout_ms=4000)
     talk.down |= {0, 1}
     start, now = talk.genesis.start_hash, WALL_MS + talk.now_ms
@@ -70,11 +70,10 @@ def test_a_refused_new_view_changes_nothing() -> None:
 
 
 def test_a_long_run_by_a_liar_does_not_silence_a_member() -> None:
-    """A member cut off for more than a window fetches from the liar, which proves the whole
-    run by a commit certificate, far above the member's stable checkpoint, and then resigns. The
-    member's VIEW-CHANGE shows more entries of one term than an honest member accepts, is refused
-    as "window" by all, and is resent as it is forever: no quorum without it.
-    """
+    """Regression test. A member that was cut off for more than a window fetches from the liar. The
+    liar proves the whole run with a commit certificate far above the member's stable checkpoint,
+    and then resigns. The member's VIEW-CHANGE used to have too many entries of one term, so all
+    refused it as "window". It was resent unchanged forever, and there was no quorum without it."""
     stage = Stage(liar=0, interval=4, timeout_ms=2000)
     stage.lost = lambda s, t, m: 3 in (s, t)
     prev = stage.genesis.start_hash
@@ -109,7 +108,7 @@ def test_a_long_run_by_a_liar_does_not_silence_a_member() -> None:
 
 
 def help_checkpoint(stage: Stage, header: Header) -> None:
-    """The liar signs the checkpoints of members 1 and 2 with them, so that they are stable."""
+    """The liar also signs the checkpoints of members 1 and 2, which makes them stable."""
     state = stage.replicas[1]._core.states.get(header.index)
     if state is not None:
         signed = vote_signing_bytes(stage.scope, "checkpoint", header, state)
@@ -118,9 +117,8 @@ def help_checkpoint(stage: Stage, header: Header) -> None:
 
 
 def test_an_entry_holds_an_envelope_once() -> None:
-    """A batch with one envelope twice is refused: a read that is executed twice at one index has
-    two answers, and clients take the honest replicas that sign both for liars.
-    """
+    """A batch that contains an envelope twice is refused. A read executed twice at one index has
+    two answers, so clients would mistake the honest replicas that sign both for liars."""
     stage = Stage(liar=0)
     envelope = stage.envelope("a", "1")
     batch = Batch(WALL_MS + stage.now_ms, (envelope, envelope))

@@ -1,4 +1,4 @@
-"""How long one liar can keep a view from beginning, and what a restart must remember."""
+"""How long one liar can delay the start of a view, and what must survive a restart."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from replica.core.pbft.test_view_start import Stage
 
 
 def test_a_resigning_primary_can_not_send_one_member_far_ahead() -> None:
-    """A primary's own VIEW-CHANGE is joined at once for any view up to n further. Shown to one
-    member only, it sends that member to view 5, which the liar leads again; the two others must
-    pass views 2, 3, 4 and 5 by time-out, each twice as long, before a view can begin: over a
-    minute without service, instead of one or two time-outs.
-    """
+    """Regression test. Members used to join a primary's own VIEW-CHANGE immediately, up to n views
+    ahead. Sent to only one member, it moved that member to view 5, which the liar leads again. The
+    other two had to time out through views 2 to 5, each twice as long as the last. That meant over
+    a minute without service, instead of one or two timeouts."""
     stage = Stage(liar=0, timeout_ms=2000)
     stage.tell([3], stage.change(5, ()))
     assert stage.goes_on(15_000)

@@ -1,4 +1,4 @@
-"""A replica that has just started, and that the others connect to only after a while."""
+"""A replica that has just started, and that the others are slow to connect to."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from replica.core.conversation import Conversation
 
 
 def restarted(late_ms: int) -> Conversation:
-    """Replica 3 restarts, and hears nothing for `late_ms` while it holds a client's request."""
+    """Replica 3 restarts, and receives nothing for `late_ms` while a client's request waits."""
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.wait(300)
@@ -25,7 +25,7 @@ def restarted(late_ms: int) -> Conversation:
 
 @pytest.mark.parametrize("late_ms", [300, 500, 650])
 def test_it_does_not_blame_the_primary_for_what_it_could_not_hear(late_ms: int) -> None:
-    """It would vote no more in this view, and the primary would have to resign to let it in."""
+    """Otherwise it would stop voting in this view, and could rejoin only after a view change."""
     talk = restarted(late_ms)
     talk.wait(3000)
     assert [replica.standing().view for replica in talk.replicas] == [1] * 4

@@ -1,4 +1,4 @@
-"""Honest members' VIEW-CHANGEs must hold for every other honest member, or no quorum forms."""
+"""Every honest member must accept an honest member's VIEW-CHANGE, or no quorum forms."""
 
 from __future__ import annotations
 
@@ -47,11 +47,10 @@ def goes_on(talk: Conversation, members: list[int], within_ms: int = 60_000) -> 
 
 
 def test_a_member_amid_catch_up_is_heard_in_a_view_change() -> None:
-    """Catch-up brings entries of view 2 without that view's election certificate (a run that ends
-    below the stable checkpoint carries none, and a liar need not give any). The VIEW-CHANGE that
-    the member then makes names no certificate for view 2, so every other member refuses it as
-    "election", and the same bytes are resent forever: with one member down there is no quorum.
-    """
+    """Regression test. Catch-up brings entries of view 2 without that view's election certificate:
+    a run that ends below the stable checkpoint carries none, and a liar can omit it. The member's
+    VIEW-CHANGE then named no certificate for view 2, so all others refused it as "election". It was
+    resent unchanged forever, so with one member down there was no quorum."""
     talk = Lossy(interval=4)
     talk.isolate(3)
     talk.hand_over(0)
@@ -69,8 +68,8 @@ def test_a_member_amid_catch_up_is_heard_in_a_view_change() -> None:
         talk.losing, talk.losing_to = (NewView,), {3}
         talk.deliver_once()
     assert talk.replicas[3].standing().final == 3, "the first chunk has come"
-    talk.crash(1)  # the primary of view 2, for good
-    talk.losing = (NewView, Entries)  # the next chunk takes its time
+    talk.crash(1)  # the primary of view 2 never comes back
+    talk.losing = (NewView, Entries)  # the next chunk is delayed
     talk.wait(1000)
     assert talk.replicas[3].standing().view >= 3, "it has joined the others"
     talk.losing = ()
@@ -78,12 +77,11 @@ def test_a_member_amid_catch_up_is_heard_in_a_view_change() -> None:
 
 
 def test_a_dead_branch_does_not_silence_its_holder() -> None:
-    """Member 3 holds a CC of view 1 on a branch that the primary, a liar, had shown to few; the
-    start of view 2 is rightly another branch. Once a stable checkpoint lies between the fork and
-    the CC, my_change() shows the branch above the checkpoint, to which it does not link: every
-    member refuses the VIEW-CHANGE as "link", forever. (The CC is below a final entry of a later
-    view and binds nothing: it must be left out.)
-    """
+    """Regression test. Member 3 holds a CC of view 1 on a branch that the lying primary sent to
+    only a few members. View 2 correctly starts on another branch. Once a stable checkpoint lay
+    between the fork and the CC, my_change() included a branch that did not link to the checkpoint,
+    and every member refused the VIEW-CHANGE as "link", forever. The CC is below a final entry of a
+    later view, so it binds nothing and must be left out."""
     stage = Stage(liar=0, interval=4, timeout_ms=2000)
     branches = fork(stage)
     enter_view_2(stage, branches)
@@ -96,7 +94,7 @@ def test_a_dead_branch_does_not_silence_its_holder() -> None:
 
 
 def fork(stage: Stage) -> list[ViewChange]:
-    """Three entries final everywhere; then branch A at 1 and 3, a CC for it at 3 only, and B."""
+    """Three final entries, then branch A on members 1 and 3 (with a CC only on 3), and branch B."""
     stamp = WALL_MS + stage.now_ms
     prev = stage.genesis.start_hash
     for index in range(1, 4):
@@ -129,7 +127,7 @@ def fork(stage: Stage) -> list[ViewChange]:
 
 
 def enter_view_2(stage: Stage, changes: list[ViewChange]) -> None:
-    """Members 1 and 2 go on with branch B, with the liar's help and without member 3."""
+    """Members 1 and 2 continue on branch B, with the liar's help and without member 3."""
     stage.lost = lambda s, t, m: 3 in (s, t)
     stage.tell([1, 2], changes[0])
     for _ in range(100):
@@ -142,7 +140,7 @@ def enter_view_2(stage: Stage, changes: list[ViewChange]) -> None:
 
 
 def help_with(stage: Stage, header: Header) -> None:
-    """The liar votes for what members 1 and 2 propose, so that it is final and checkpointed."""
+    """The liar votes for what members 1 and 2 propose, to make it final and checkpointed."""
     signer = stage.signers[0]
     sig = signer.sign(vote_signing_bytes(stage.scope, "prepare", header))
     stage.tell([1, 2], Prepare(header, 0, sig))
@@ -153,10 +151,9 @@ def help_with(stage: Stage, header: Header) -> None:
 
 
 def test_views_that_fail_do_not_push_the_log_out_of_its_window() -> None:
-    """Every view adds its first entry. When several in a row fail (votes are lost for a while),
-    first entries come to lie above the high water mark; votes for them are refused forever,
-    and nothing below can become final either, so that the mark never moves. No liar is needed.
-    """
+    """Regression test, with no liar. Every view adds a first entry. When several views failed in a
+    row (because votes were lost), these entries ended up above the high water mark. Votes for them
+    were refused forever, and nothing below could become final either, so the mark never moved."""
     talk = Lossy(interval=4)
     talk.submit(0, "a", "1")
     talk.losing = (Prepare, Commit)
@@ -169,11 +166,10 @@ def test_views_that_fail_do_not_push_the_log_out_of_its_window() -> None:
 
 
 def test_many_views_in_an_idle_cluster() -> None:
-    """An honest log names one election certificate for each view in it, above the last stable
-    checkpoint. An idle cluster whose primary changes 65 times (restarts will do) within one
-    checkpoint interval cannot change its view once more: every VIEW-CHANGE of every member names
-    more than ELECTIONS_MAX certificates and is refused as "size". No liar is needed.
-    """
+    """Regression test, with no liar. An honest log names one election certificate for each view
+    above the last stable checkpoint. After 65 primary changes (restarts are enough) within one
+    checkpoint interval, an idle cluster could not change its view again: every VIEW-CHANGE named
+    more than ELECTIONS_MAX certificates and was refused as "size"."""
     talk = Conversation()
     for view in range(1, 80):
         talk.hand_over((view - 1) % 4)

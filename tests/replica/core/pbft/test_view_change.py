@@ -1,4 +1,4 @@
-"""When a view is given up, and when it must not be."""
+"""When members abandon a view, and when they must not."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_an_idle_cluster_stays_in_its_view() -> None:
 
 
 def test_two_primaries_in_a_row_are_dead() -> None:
-    """n = 7 outlives both; the timer doubles and the second view change runs."""
+    """A cluster of 7 survives both: the timer doubles and the second view change runs."""
     talk = Conversation(n=7, timeout_ms=400)
     talk.crash(0)
     talk.crash(1)
@@ -73,7 +73,7 @@ def test_one_voice_does_not_move_the_others() -> None:
 
 
 def test_a_lone_doubter_is_let_in_again() -> None:
-    """It may sign nothing below the view it asked for, so the primary moves there with all."""
+    """It must not sign below the view it asked for, so the primary moves everyone to that view."""
     talk = Conversation(timeout_ms=400)
     talk.isolate(3)
     talk.wait(3000)
@@ -105,14 +105,14 @@ def test_a_liar_that_always_doubts_gets_its_way_ever_more_rarely() -> None:
 
 
 def test_what_was_prepared_anywhere_survives() -> None:
-    """Only the replica that prepared an entry had heard everyone; its word is enough."""
+    """Only one replica got enough votes to prepare the entry. Its statement is enough."""
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.cut = {(i, j) for i in range(4) for j in (1, 2, 3) if i != j}
     for source, target, message in talk.step():  # the proposal reaches 1 and 2
         if target in (1, 2):
             talk.receive(target, source, message)
-    for source, target, message in talk.step():  # only 1 hears the prepares
+    for source, target, message in talk.step():  # only 1 receives the prepares
         if target == 1:
             talk.receive(target, source, message)
     assert talk.replicas[1].standing().prepared == 1
@@ -160,7 +160,7 @@ def changes(talk: Conversation, member: int) -> list[ViewChange]:
 
 
 def test_a_new_view_that_drops_an_entry_is_refused() -> None:
-    """The new primary may not choose: its start is recomputed from the statements."""
+    """The new primary has no choice: members recompute its start from the statements."""
     talk = Conversation(timeout_ms=400)
     talk.submit(0, "a", "1")
     talk.deliver()

@@ -1,4 +1,4 @@
-"""What one liar can put into the start of a view, and what honest members must make of it."""
+"""What one liar can put into the start of a view, and how honest members must handle it."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Stage(Conversation):
                 self.receive(target, source, message)
 
     def entry(self, term: int, index: int, prev: bytes, batch: Batch) -> Entry:
-        """An entry signed by the liar, its body ready for whoever asks."""
+        """An entry signed by the liar, whose body is served to anyone who asks."""
         body = msgspec.msgpack.encode(batch)
         self.bodies[batch_digest(body)] = body
         header = Header(0, term, index, batch_digest(body), prev, bytes(64))
@@ -80,7 +80,7 @@ class Stage(Conversation):
         return tuple(slot.header for slot in self.replicas[member]._core.log.slots(0))
 
     def changes(self, view: int) -> dict[int, ViewChange]:
-        """What the liar heard of others' VIEW-CHANGEs for a view."""
+        """The other members' VIEW-CHANGEs for a view, as the liar received them."""
         return {m.member: m for _, m in self.heard if isinstance(m, ViewChange) and m.view == view}
 
     def tell(self, targets: list[int], message: PeerMessage) -> None:
@@ -106,10 +106,10 @@ class Stage(Conversation):
 
 
 def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
-    """The liar, once primary of view 1, shows a chain of empty entries of its own beyond the high
-    water mark. It is adopted as the start; the view's first entry then lies above `high`, so that
-    every vote for it is refused as "watermark", in this view and in every later one, forever.
-    """
+    """Regression test. The liar, formerly primary of view 1, presents its own chain of empty
+    entries that extends past the high water mark. If that chain becomes the start, the view's first
+    entry lies above `high`, and every vote for it is refused as "watermark", in this and all later
+    views."""
     stage = Stage(liar=0, interval=4)
     empty = Batch(WALL_MS, ())
     headers: list[Header] = []
@@ -122,11 +122,11 @@ def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
 
 
 def test_a_stamp_from_the_far_future_in_a_view_change_does_not_stop_the_cluster() -> None:
-    """A proposal stamped far ahead is refused as "skew", but the same entry in the liar's
-    VIEW-CHANGE becomes the start of view 2 unchecked. From then on every new primary must stamp
-    its first entry as late, and every backup refuses that NEW-VIEW as "skew", forever. (Were it
-    accepted, agreed time would jump: every session expires and none can be opened again.)
-    """
+    """Regression test. A proposal with a timestamp far in the future is refused as "skew", but the
+    same entry in the liar's VIEW-CHANGE used to become the start of view 2 unchecked. Every new
+    primary then had to use an equally late timestamp, and every backup refused its NEW-VIEW as
+    "skew". (Accepting it would make agreed time jump: all sessions expire and none can be opened
+    again.)"""
     stage = Stage(liar=0)
     late = stage.entry(1, 1, stage.genesis.start_hash, Batch(2**62, ()))
     stage.tell(stage.honest, stage.change(2, (late.header,)))
@@ -134,10 +134,9 @@ def test_a_stamp_from_the_far_future_in_a_view_change_does_not_stop_the_cluster(
 
 
 def test_a_first_entry_stamped_in_the_past_does_not_stop_the_cluster() -> None:
-    """first_entry() does not ask that a new view's stamp is at least its predecessor's. Members
-    that entered hold such an entry; a member that did not finds it "worthless" in adopt(), whose
-    rule is stricter, and refuses every later view that inherits it, forever.
-    """
+    """Regression test. first_entry() did not require a new view's timestamp to be at least its
+    predecessor's. Members that entered the view held such an entry. A member that did not enter
+    rejected it as "worthless" in the stricter adopt(), and refused every later view built on it."""
     stage = Stage(liar=1)
     stage.submit(0, "a", "1")
     stage.deliver()
@@ -153,10 +152,10 @@ def test_a_first_entry_stamped_in_the_past_does_not_stop_the_cluster() -> None:
 
 
 def test_a_body_too_large_to_be_given_on_does_not_stop_the_cluster() -> None:
-    """acceptable() bounds the number of envelopes in a batch, not the bytes. A batch over 8 MiB
-    (old envelopes of a client will do) fits a PRE-PREPARE, but on_fetch_bodies never gives such
-    a body on: a member that the liar left out can never adopt a start that holds it.
-    """
+    """Regression test. acceptable() limited the envelopes in a batch, but not its bytes. A batch
+    over 8 MiB (a client's old envelopes are enough) fits in a PRE-PREPARE, but on_fetch_bodies
+    never serves such a body. A member that the liar skipped could never adopt a start containing
+    it."""
     stage = Stage(liar=0)
     envelopes = tuple(stage.envelope("big", "x" * 1_000_000) for _ in range(10))
     batch = Batch(WALL_MS + stage.now_ms, envelopes)
@@ -168,7 +167,7 @@ def test_a_body_too_large_to_be_given_on_does_not_stop_the_cluster() -> None:
 
 
 def test_a_first_entry_holds_nothing_but_an_empty_batch() -> None:
-    """A decoder passes over surplus fields: 15 MB of them would fit no other frame."""
+    """A decoder skips unknown fields, but 15 MB of them would not fit in any other frame."""
     stage = Stage(liar=1)
     start = Point(0, stage.genesis.start_hash, 0)
     honest = stage.entry(2, 1, start.hash, Batch(WALL_MS, ()))
@@ -208,7 +207,7 @@ def final_among_2_and_3(stage: Stage, new_view: NewView) -> None:
 
 
 def catch_up(stage: Stage) -> None:
-    """Member 0 fetches what is final from member 2; once more when it first left its view."""
+    """Member 0 fetches the final entries from member 2, twice if it had to leave its view first."""
     stage.step()
     for _ in range(20):
         stage.now_ms += 50
@@ -225,10 +224,10 @@ def catch_up(stage: Stage) -> None:
 
 
 def test_a_second_new_view_halts_nobody() -> None:
-    """The primary of view 2 shows two valid NEW-VIEWs with starts of different length. A member
-    that learned by catch-up what is final under the first is shown the second: adopt() calls
-    halt(), though only one member lied. (epochs.md: comparing by index misses this liar.)
-    """
+    """Regression test. The primary of view 2 sends two valid NEW-VIEWs with starts of different
+    length. A member learns through catch-up what is final under the first, and then receives the
+    second. adopt() used to call halt(), although only one member lied. (epochs.md: comparing by
+    index misses this liar.)"""
     stage = Stage(liar=1, timeout_ms=4000)
     short, long = two_starts(stage)
     stage.lost = lambda s, t, m: 0 in (s, t)
@@ -239,11 +238,10 @@ def test_a_second_new_view_halts_nobody() -> None:
 
 
 def test_an_honest_member_is_not_made_to_vote_twice() -> None:
-    """A member enters view 2 by the second NEW-VIEW and votes for its first entry; catch-up then
-    swaps its log for what is final under the first, and it goes on voting in the same view: two
-    prepares for one (view, index), so that it is convicted (epochs.md: in one term strict
-    extension only; own acks of a term form one growing chain).
-    """
+    """Regression test. A member enters view 2 through the second NEW-VIEW and votes for its first
+    entry. Catch-up then replaces its log with what is final under the first. If it keeps voting in
+    that view, it signs two prepares for one (view, index) and is convicted (epochs.md: within a
+    term, a log is only extended, and a member's acks form one growing chain)."""
     stage = Stage(liar=1, timeout_ms=4000)
     short, long = two_starts(stage)
     prepares: dict[tuple[int, int], set[bytes]] = {}
@@ -275,13 +273,12 @@ def test_an_honest_member_is_not_made_to_vote_twice() -> None:
 
 
 def test_an_empty_answer_starts_no_storm() -> None:
-    """Every BODIES frame, even an empty or unasked one, makes a member that waits for bodies ask
-    everybody again at once: a liar that answers each question with nothing keeps the member, and
-    all whom it asks, busy at the speed of the network.
-    """
+    """Regression test. Every BODIES frame, even an empty or unsolicited one, made a member that
+    waited for bodies ask everyone again immediately. With empty answers, a liar could keep that
+    member and all its peers busy at network speed."""
     stage = Stage(liar=0, timeout_ms=4000)
     entry = stage.entry(1, 1, stage.genesis.start_hash, Batch(WALL_MS, ()))
-    stage.bodies.clear()  # nobody can give this body
+    stage.bodies.clear()  # nobody can serve this body
     stage.tell(stage.honest, stage.change(2, (entry.header,)))
     stage.hand_over(0)
     for _ in range(100):

@@ -47,7 +47,7 @@ from replica.core.conversation import WALL_MS, Conversation
 
 Case = dict[str, Any]
 Places = list[list[int]]
-"""A log as the cases write it: [index, term], ascending."""
+"""A log in the format of the test cases: [index, term], ascending."""
 
 DIFFERENT = {
     "raft_core/recv_vote/10": "entries of a term show that it has a leader: nobody votes in it",
@@ -59,7 +59,7 @@ DIFFERENT = {
 
 
 class Maker:
-    """Logs with the given terms, each entry signed by its term's owner, each term elected."""
+    """Builds logs with the given terms. Each term is elected, and its leader signs its entries."""
 
     def __init__(self, n: int = 3) -> None:
         self.talk = Conversation(n=n, protocol="raft", trust="Crash")
@@ -67,7 +67,7 @@ class Maker:
         self.scope = scope_of(self.genesis, self.genesis)
 
     def entries(self, places: Places, below: list[Entry] | None = None) -> list[Entry]:
-        """A chain above `below`; equal places give equal entries."""
+        """A chain above `below`. The same position always yields the same entry."""
         chain = list(below or [])
         for index, term in places:
             assert index == len(chain) + 1, "a log has no gaps"
@@ -131,7 +131,7 @@ def places(replica: Replica) -> Places:
 
 
 def votes(case: Case, monkeypatch: pytest.MonkeyPatch) -> Case:
-    """Terms of empty logs are one higher here: nobody is elected in the first one."""
+    """For empty logs the term is one higher here, because the first term has no election."""
     given = case["input"]
     term = given["request_term"] + (0 if given["log"] else 1)
     maker = Maker()
@@ -178,7 +178,7 @@ def outcome(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     election.run(core, campaign)
     bound = (0, 0, maker.genesis.start_hash)
     for member, granted in given["votes"].items():
-        number = int(member) % given["nodes"]  # theirs are 1 to n, and 1 stands
+        number = int(member) % given["nodes"]  # the cases count from 1; node 1 is the candidate
         message = elect_signing_bytes(maker.scope, 0, campaign.term, bound)
         number = number if number != 1 else 0
         vote = Vote(0, campaign.term, *bound, number, maker.talk.signers[number].sign(message))
@@ -191,7 +191,7 @@ def outcome(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
 
 
 def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
-    """One message of the leader of the last term in it, to a follower with this log."""
+    """Send one message from the leader of its last term to a follower with this log."""
     given = case["input"]
     maker = Maker()
     chain = maker.entries(given["log"])
@@ -284,7 +284,7 @@ def commits(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
 
 
 def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
-    """Figure 7: a third member helps to elect, the follower's log becomes the leader's."""
+    """Figure 7: a third member helps elect the leader, whose log replaces the follower's."""
     given = case["input"]
     maker = Maker()
     talk, term = maker.talk, given["election_term"]
@@ -295,7 +295,7 @@ def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     for member in range(3):
         talk.records[member][:] = theirs if member == follower else mine
         talk.restart(member)
-    for member in range(3):  # only the leader-to-be loses its patience
+    for member in range(3):  # only the intended leader times out
         talk.replicas[member]._core.raft.patience_ms = -1 if member == leader else 10**9
     core = talk.replicas[leader]._core
     core.view = term - 1

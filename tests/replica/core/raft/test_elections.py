@@ -24,14 +24,14 @@ def lives(n: int = 4, trust: str = "Byzantine") -> Conversation:
 
 
 def asked(talk: Conversation, candidate: int, term: int, *, pre: bool = False) -> VoteRequest:
-    """What an honest candidate would show now."""
+    """The vote request that an honest candidate would send now."""
     core = talk.replicas[candidate]._core
     campaign = election.Campaign(term, core.log.tip, election.ViewChangeReason.SILENT, None, pre)
     return election.request(core, campaign)
 
 
 def heard(talk: Conversation, member: int, sender: int, message: object) -> tuple[list, list]:  # type: ignore[type-arg]
-    """What a member sends because of a message, and why it refused it."""
+    """Deliver a message. Return what the member sends, and its refusal reasons."""
     ready = talk.replicas[member].step(Received(sender, message))  # type: ignore[arg-type]
     talk.records[member] += ready.persist
     reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
@@ -39,7 +39,7 @@ def heard(talk: Conversation, member: int, sender: int, message: object) -> tupl
 
 
 def silence(talk: Conversation) -> None:
-    """Let the leader fall silent for longer than a vote waits for; nobody stands."""
+    """Keep the leader silent long enough that members grant votes, but let nobody campaign."""
     talk.now_ms += role.ELECTION_MS_MIN
     for member in range(1, talk.n):
         engine = talk.replicas[member]
@@ -93,7 +93,7 @@ def test_a_log_that_lacks_an_entry_gets_no_vote() -> None:
 
 
 def test_a_log_without_my_certificate_of_its_last_term_gets_no_vote() -> None:
-    """A leader with two faces: the candidate holds the other entry, and as many."""
+    """The leader equivocated: the candidate's log is as long, but has the other entry."""
     talk = lives()
     talk.submit(0, "a", "1")
     talk.deliver()
@@ -220,7 +220,7 @@ def test_a_vote_survives_a_restart() -> None:
 
 
 def test_a_member_of_a_higher_term_is_let_in_again() -> None:
-    """It had stood alone; the leader takes a higher term of its own, and none is lost."""
+    """It campaigned alone. The leader moves to a higher term of its own, and nothing is lost."""
     talk = lives()
     talk.submit(0, "a", "1")
     talk.deliver()

@@ -63,7 +63,7 @@ def append(talk: Conversation, *entries: Entry, **changes: object) -> Append:
 
 
 def refusals(talk: Conversation, member: int, sender: int, message: PeerMessage) -> list[str]:
-    """Hand a message over: nothing may be written, acked or executed because of it."""
+    """Deliver a message, and assert that it causes no write, ack or execution."""
     before = talk.replicas[member].standing()
     ready = talk.replicas[member].step(Received(sender, message))
     assert not ready.persist
@@ -101,7 +101,7 @@ def test_who_does_not_lead_is_not_followed() -> None:
 
 
 def certificate(talk: Conversation, voters: int, forged: int = 0) -> VoteCertificate:
-    """Votes for member 2 in term 3, of that many members; the last ones forged."""
+    """That many members' votes for member 2 in term 3. The last ones are forged."""
     tip = talk.replicas[2]._core.log.tip
     scope = scope_of(talk.genesis, talk.genesis)
     unsigned = VoteCertificate(0, 3, tip.term, tip.index, tip.hash, ())
@@ -206,7 +206,7 @@ def test_messages_of_the_other_protocol_are_refused() -> None:
 
 
 def test_a_learner_receives_and_is_not_counted() -> None:
-    """It signs nothing, executes what is final, and stands in no quorum."""
+    """It signs nothing, executes final entries, and is not part of any quorum."""
     talk = Conversation(protocol="raft")
     learner = Replica(
         genesis=talk.genesis,

@@ -31,7 +31,7 @@ class Overtaken(Conversation):
             self.waiting.append((sender, message))
 
     def let(self, kind: type[PeerMessage]) -> None:
-        """Deliver the messages of this kind that waited."""
+        """Deliver the delayed messages of this kind."""
         waiting, self.waiting = self.waiting, []
         for sender, message in waiting:
             if isinstance(message, kind):

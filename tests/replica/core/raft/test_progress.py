@@ -10,7 +10,7 @@ from replica.core.conversation import Conversation
 
 
 class Boasting(Conversation):
-    """Member 3 hears of no checkpoint, so it refuses entries above its window, and acks them."""
+    """Member 3 misses all checkpoints, so it refuses entries above its window, yet acks them."""
 
     appends = 0
 

@@ -1,4 +1,4 @@
-"""The read index: no read from the past, under Crash trust only (Ongaro 2014, section 6.4)."""
+"""The read index prevents stale reads, under Crash trust only (Ongaro 2014, section 6.4)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dwcp_replica.core.effects import ReadAnswer, Tick
 from replica.core.conversation import WALL_MS, Conversation
 
 Message = tuple[int, int, PeerMessage]
-"""Its sender, its receiver, and what it says."""
+"""Sender, receiver and message."""
 
 
 def trusting() -> Conversation:
@@ -74,7 +74,7 @@ def test_a_single_member_reads_at_once() -> None:
 
 
 def held_back(talk: Conversation, kind: type[PeerMessage]) -> list[Message]:
-    """Let a second pass; messages of this kind stay in the network, and are returned."""
+    """Let a second pass while holding back messages of this kind. Return those messages."""
     late: list[Message] = []
     for _ in range(20):
         talk.now_ms += 50
@@ -104,7 +104,7 @@ def read_when_others_have_written(talk: Conversation, late: Sequence[Message]) -
 
 
 def test_answers_to_an_earlier_life_prove_no_leadership() -> None:
-    """A term without writes, whose leader restarts while answers are on their way."""
+    """In a term without writes, the leader restarts while responses are in flight."""
     talk = Conversation(n=3, protocol="raft", trust="Crash")
     late = [one for one in held_back(talk, Appended) if one[1] == 0]
     talk.restart(0)
@@ -112,7 +112,7 @@ def test_answers_to_an_earlier_life_prove_no_leadership() -> None:
 
 
 def test_answers_to_an_earlier_term_prove_no_leadership() -> None:
-    """Heartbeats of term 1 reach followers when their sender, restarted, leads a later term."""
+    """Heartbeats of term 1 arrive after their sender has restarted and leads a later term."""
     talk = Conversation(n=3, protocol="raft", trust="Crash")
     talk.wait(1000)
     beats = [one for one in held_back(talk, Append) if one[0] == 0]

@@ -1,4 +1,4 @@
-"""A crash may come between any two records: every prefix of a Raft log must start."""
+"""A crash can happen between any two records, so every prefix of a Raft log must be recoverable."""
 
 from __future__ import annotations
 
