@@ -7,13 +7,13 @@ import json
 import re
 from collections import Counter
 from pathlib import Path
+from signal import SIGKILL, SIGTERM
 from typing import Final
 
 from dwcp_operator.local.layout import Layout
 
 STOPPED: Final = re.compile(r"^\S+ (\S+) stopped \((?:exit code (\d+)|signal (\d+))\)")
 """The supervisor's log message for a member's exit, after the timestamp."""
-SIGKILL: Final = 9
 OURS: Final = (f"[Errno {errno.EFBIG}]", "ConnectionResetError")
 """Errors that we cause: a file that cannot grow, and a connection that was cut."""
 
@@ -46,7 +46,8 @@ class Logs:
         if number == str(SIGKILL) and self._kills[name]:
             self._kills[name] -= 1
             return True
-        return code == "0"
+        # Only the supervisor sends SIGTERM. A member that is still starting cannot handle it yet.
+        return code == "0" or number == str(SIGTERM)
 
     def _added(self, path: Path) -> list[str]:
         """The lines added since the last read, including rotated ones (`files.rotate`)."""

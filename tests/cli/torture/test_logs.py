@@ -35,6 +35,12 @@ def test_only_unplanned_ends_are_reported(tmp_path: Path) -> None:
     assert logs.unplanned() == [second], "only one kill was ours"
 
 
+def test_a_member_that_is_stopped_while_it_starts_has_not_crashed(tmp_path: Path) -> None:
+    crash = "now m-1 stopped (signal 11)"
+    add(Layout(tmp_path).supervisor_log, "now m-0 stopped (signal 15)", crash)
+    assert Logs(Layout(tmp_path)).unplanned() == [crash]
+
+
 def test_critical_messages_are_reported_once_also_across_a_rotation(tmp_path: Path) -> None:
     logs, path = Logs(Layout(tmp_path)), Layout(tmp_path).log("m-0")
     first, second, third = (record("critical", f"fault {number}") for number in range(3))
