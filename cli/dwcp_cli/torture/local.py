@@ -82,7 +82,7 @@ class LocalCluster:
         """See schedule.TargetCluster."""
         layout, lock = prepare(self._layout.root, self._wanted)
         cluster = open_layout(layout.root)[1]
-        own = ports.choose(len(cluster.members))
+        own = ports.choose(len(cluster.members), taken=cluster.taken_ports)
         members = [
             msgspec.structs.replace(member, listen_port=port)
             for member, port in zip(cluster.members, own, strict=True)

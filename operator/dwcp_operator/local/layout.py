@@ -78,6 +78,11 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     members: tuple[MemberPorts, ...]
     key_requests: dict[str, str] = msgspec.field(default_factory=dict)
 
+    @property
+    def taken_ports(self) -> set[int]:
+        """The ports of all members."""
+        return {port for m in self.members for port in (m.client_port, m.peer_port, m.listen_port)}
+
     def member(self, name: str) -> MemberPorts:
         """The ports of a member of this cluster."""
         return next(m for m in self.members if m.name == name)

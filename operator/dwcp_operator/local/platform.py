@@ -208,7 +208,7 @@ class LocalPlatform:
         """Choose ports, and create the directory. It has no size to grow."""
         if self._ports(name) is None:
             proxied = any(member.listen_port for member in self._file.members)
-            client, peer, own = ports.choose(3)
+            client, peer, own = ports.choose(3, taken=self._file.taken_ports)
             made = MemberPorts(
                 name, client, peer, client_tls=True, listen_port=own if proxied else 0
             )

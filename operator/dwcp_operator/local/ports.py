@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import socket
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -37,14 +38,19 @@ def is_free(port: int) -> bool:
     return True
 
 
-def choose(count: int, *, draw: random.Random | None = None) -> tuple[int, ...]:
-    """Find `count` free ports, starting at a random one. Raises NoFreePortsError."""
+def choose(
+    count: int, *, taken: Collection[int] = (), draw: random.Random | None = None
+) -> tuple[int, ...]:
+    """Find `count` free ports, starting at a random one. Raises NoFreePortsError.
+
+    `taken` are ports that are assigned, although nobody may be listening on them yet.
+    """
     draw = draw or random.SystemRandom()
     low, high = PORT_MIN, max(PORT_MIN + 1000, min(ephemeral_start(), 65_000))
     start, found = draw.randrange(low, high), []
     for offset in range(high - low):
         port = low + (start - low + offset) % (high - low)
-        if is_free(port):
+        if port not in taken and is_free(port):
             found.append(port)
         if len(found) == count:
             return tuple(found)

@@ -15,6 +15,11 @@ def test_chosen_ports_are_different_free_and_below_the_ephemeral_range() -> None
     assert all(ports.is_free(p) for p in chosen)
 
 
+def test_a_port_that_is_assigned_is_not_chosen() -> None:
+    start = ports.choose(1)[0]
+    assert start not in ports.choose(2, taken={start}, draw=FirstPort(start))
+
+
 def test_a_port_that_somebody_listens_on_is_not_chosen() -> None:
     start = ports.choose(1)[0]
     with socket.socket() as listener:
