@@ -11,54 +11,19 @@ from typing import TypeVar
 import msgspec
 
 from dwcp.epochs import Invitation, RecordChain, sign_anchor
-from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.quorum import liars
 from dwcp.wire.records import (
     ClientIdentity,
     Member,
     Parameters,
     Protocol,
     SignedGenesis,
-    members_problem,
     scope_of,
 )
 from dwcp.wire.signing import Signer
 from dwcp.wire.switch import AdminSwitch, ClientsOrder, SettingsOrder
 
 Order = TypeVar("Order", bound=AdminSwitch)
-
-
-def change_fault(chain: RecordChain, names: Sequence[str], ready: Collection[str]) -> str | None:
-    """Why these cannot be the next members; None if they can.
-
-    `ready` are the members that vote, according to their signed status.
-    """
-    record = chain.current
-    n, present = len(names), [member.name for member in record.members]
-    if len(set(names)) != n:
-        return "a member is named twice"
-    if members_problem(n, record.trust) is not None:
-        want = "1, 3 or 5" if record.trust == "Crash" else "4, 7, 10, ..."
-        return f"{n} members are not allowed under {record.trust} trust: use {want}"
-    used = {m.name for one in chain.records for m in one.members}
-    if reused := sorted((set(names) - set(present)) & used):
-        return f"the name {reused[0]} was used before: names are never used again"
-    voting = [name for name in present if name in ready]
-    needed = quorum(len(present), record.trust)
-    if len(voting) < needed:
-        return (
-            f"{len(voting)} of {len(present)} members vote, and {needed} must agree on a change: "
-            "bring the others back first"
-        )
-    staying = [name for name in present if name in names]
-    learners = n - len(staying)
-    sound = sum(name in ready for name in staying) + learners
-    if sound < quorum(n, record.trust):
-        silent = ", ".join(name for name in staying if name not in ready)
-        return (
-            f"{sound} of the {n} future members would vote, and {quorum(n, record.trust)} are "
-            f"needed: {silent} must come back, or be replaced too"
-        )
-    return None
 
 
 def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
