@@ -73,8 +73,13 @@ async def test_a_member_is_replaced_and_the_old_one_says_so(tmp_path: Path) -> N
         await operator.post(places, "learners", order)
         await catch_up(http, place, 26)
         assert client.records.current.epoch == 0, "learning switches nothing"
-        said = await http.status(places[1])
-        assert {p["name"]: p["role"] for p in said["peers"]}["test-4"] == "learner"
+
+        async def is_listed() -> bool:
+            peers = (await http.status(places[1]))["peers"]
+            return ("test-4", "learner") in [(peer["name"], peer["role"]) for peer in peers]
+
+        # the learner may have fetched everything before this member's next heartbeat
+        await http.eventually(is_listed, what="test-1 lists the learner")
         epoch = await swap(cluster, client, places, members)
         new = [place, *places[1:]]
         await reach(http, new, epoch)
