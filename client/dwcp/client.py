@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 import ssl
 import time
@@ -33,7 +34,7 @@ from dwcp.epoch_follower import EpochFollower, revoked
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.in_flight import Output
 from dwcp.operation_queue import Limits
-from dwcp.outcomes import Answered, Broken, Declined, TicketOutcome, Unknown
+from dwcp.outcomes import Answered, Broken, Declined, TicketOutcome, Unknown, Waiter
 from dwcp.reads import SEED_BYTES
 from dwcp.results import Header
 from dwcp.session import SessionCore
@@ -57,11 +58,8 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
 DEADLINE_MS: Final = 30_000
 
 _CHECK: Final = "Check `dwcp status`"
+_REFUSALS: Final = (Busy, Rejected)
 _log = logging.getLogger("dwcp")
-
-
-def _now_ms() -> int:
-    return int(asyncio.get_running_loop().time() * 1000)
 
 
 class Client(Calls):
@@ -106,12 +104,15 @@ class Client(Calls):
         self._documents: Documents | None = None
         self._claimed: int | None = None
         self._named: set[str] = set()
-        self._futures: dict[int, asyncio.Future[Answered]] = {}
+        self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._late)
         self._tasks: list[asyncio.Task[None]] = []
         self._running = False
         self._failure: BaseException | None = None
-        self._wake = asyncio.Event()
+        self._loop: asyncio.AbstractEventLoop
+        self._will_step = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_ms = math.inf
         self._spans = None
         if tracing.is_enabled():
             from dwcp.tracing.client_spans import ClientSpans
@@ -193,7 +194,7 @@ class Client(Calls):
         if self._tasks:
             raise errors.ClientClosed("a client can be started only once: create a new one")
         self._running = True
-        self._start(self._drive(), "dwcp-session")
+        self._loop = asyncio.get_running_loop()
         self._start(self._follower.run(), "dwcp-epochs")
         self._connect()
         return self
@@ -221,7 +222,7 @@ class Client(Calls):
         """Close the session and all connections; operations still waiting end with an error."""
         if not self._running:
             return
-        for ticket in list(self._futures):
+        for ticket in list(self._waiters):
             self._fail(
                 ticket, errors.ClientClosed("the client was closed while this was under way")
             )
@@ -229,10 +230,12 @@ class Client(Calls):
         try:
             if self._failure is None:
                 self._core.close()
-                self._obey(self._core.poll(_now_ms()))
+                self._obey(self._core.poll(self._now_ms()))
         finally:
             self._running = False
             self._deadlines.close()
+            if self._timer is not None:
+                self._timer.cancel()
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
@@ -296,6 +299,32 @@ class Client(Calls):
             prev_kv=prev_kv,
             progress=progress,
         )
+
+    def submit(
+        self, operations: tuple[Operation, ...], waiter: Waiter, timeout_ms: int | None = None
+    ) -> int:
+        """Start operations like `execute`, but pass the outcome to `waiter`. This needs no task.
+
+        Returns a ticket for `withdraw`. Raises errors.DWCPError if nothing was started.
+        """
+        if self._failure is not None:
+            raise self._failed()
+        if not self._running:
+            raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        if self._gone is not None:
+            raise self._gone
+        ticket = self._core.submit(operations)
+        self._waiters[ticket] = waiter
+        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
+        self._deadlines.add(self._loop, ticket, deadline_ms)
+        self._wake()
+        return ticket
+
+    def withdraw(self, ticket: int) -> None:
+        """Stop waiting for submitted operations. If they were sent, they may still be executed."""
+        if self._waiters.pop(ticket, None) is not None:
+            self._deadlines.remove(ticket)
+            self._core.cancel(ticket)
 
     # --- status ----------------------------------------------------------------------------
 
@@ -367,27 +396,15 @@ class Client(Calls):
     async def _answered(
         self, operations: tuple[Operation, ...], timeout_ms: int | None
     ) -> Answered:
-        if self._failure is not None:
-            raise self._failed()
-        if not self._running:
-            raise errors.ClientClosed("the client is not running: use it inside `async with`")
-        if self._gone is not None:
-            raise self._gone
-        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
-        ticket = self._core.submit(operations)
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Answered] = loop.create_future()
-        self._futures[ticket] = future
+        future: asyncio.Future[Answered] = asyncio.Future()
+        ticket = self.submit(operations, future, timeout_ms)
         if self._spans is not None:
             self._spans.start(ticket, operations, future)
-        self._wake.set()
-        self._deadlines.add(loop, ticket, deadline_ms)
         try:
             return await future
-        finally:
-            self._deadlines.remove(ticket)
-            if self._futures.pop(ticket, None) is not None:  # its caller was cancelled
-                self._core.cancel(ticket)
+        except BaseException:
+            self.withdraw(ticket)
+            raise
 
     def _header(self, answered: Answered) -> Header:
         return Header(self._genesis.cluster_id, answered.revision, answered.index)
@@ -411,17 +428,19 @@ class Client(Calls):
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
         """Background tasks should never end. If one does, fail all waiting callers."""
-        if task.cancelled():
-            return
-        self._failure = task.exception() or RuntimeError("it stopped unexpectedly")
-        _log.critical("the client failed: task %s ended", task.get_name(), exc_info=self._failure)
-        for ticket in list(self._futures):
+        if not task.cancelled():
+            self._break(task.get_name(), task.exception() or RuntimeError("it stopped"))
+
+    def _break(self, part: str, failure: BaseException) -> None:
+        self._failure = failure
+        _log.critical("the client failed: task %s ended", part, exc_info=failure)
+        for ticket in list(self._waiters):
             self._fail(ticket, self._failed())
         self._watches.fail(self._failed())
 
     def _end_all(self, gone: errors.Refused) -> None:
         """Fail all waiting calls, because this client was revoked."""
-        for ticket in list(self._futures):
+        for ticket in list(self._waiters):
             sent = not self._core.cancel(ticket)
             self._fail(ticket, errors.Indeterminate(f"{gone}; this was sent") if sent else gone)
         self._watches.fail(gone)
@@ -434,33 +453,46 @@ class Client(Calls):
         return error
 
     def _fail(self, ticket: int, error: errors.DWCPError) -> None:
-        future = self._futures.pop(ticket, None)
-        if future is not None and not future.done():
-            future.set_exception(error)
+        self._deadlines.remove(ticket)
+        waiter = self._waiters.pop(ticket, None)
+        if waiter is not None and not waiter.done():
+            waiter.set_exception(error)
 
-    async def _drive(self) -> None:
-        """Step the session whenever something happened or is due."""
-        loop = asyncio.get_running_loop()
-        while True:
-            self._wake.clear()
-            self._step()
-            deadline_ms = self._core.deadline_ms()
-            timer = None
-            if deadline_ms is not None:
-                timer = loop.call_at(deadline_ms / 1000, self._wake.set)
+    def _now_ms(self) -> int:
+        return int(self._loop.time() * 1000)
+
+    def _wake(self) -> None:
+        """Step the session after everything else that happens in this turn of the loop."""
+        if not self._will_step:
+            self._will_step = True
+            self._loop.call_soon(self._step_or_fail)
+
+    def _ring(self) -> None:
+        self._timer, self._timer_ms = None, math.inf
+        self._wake()
+
+    def _step_or_fail(self) -> None:
+        self._will_step = False
+        if self._running and self._failure is None:
             try:
-                await self._wake.wait()
-            finally:
-                if timer is not None:
-                    timer.cancel()
+                self._step()
+            except Exception as error:  # noqa: BLE001 - all callers get it
+                self._break("dwcp-session", error)
 
     def _step(self) -> None:
-        now_ms = _now_ms()
+        now_ms = self._now_ms()
         self._core.tick(now_ms)
         if self._core.wants_session(now_ms):
             self._core.open(secrets.token_bytes(16), time.time_ns() // 1_000_000, now_ms)
         self._claim_session()
         self._obey(self._core.poll(now_ms))
+        deadline_ms = self._core.deadline_ms()
+        # a timer that rings too early costs less than moving it at every step
+        if deadline_ms is not None and deadline_ms < self._timer_ms:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(deadline_ms / 1000, self._ring)
+            self._timer_ms = deadline_ms
 
     def _claim_session(self) -> None:
         """Without a claim, replicas send each reply to every process that uses this client key."""
@@ -498,11 +530,13 @@ class Client(Calls):
         return found.header.revision, found.status.compact_revision
 
     def _finish(self, ticket: int, outcome: TicketOutcome) -> None:
+        if type(outcome) is Answered:
+            self._deadlines.remove(ticket)
+            waiter = self._waiters.pop(ticket, None)
+            if waiter is not None and not waiter.done():
+                waiter.set_result(outcome)
+            return
         match outcome:
-            case Answered():
-                future = self._futures.pop(ticket, None)
-                if future is not None and not future.done():
-                    future.set_result(outcome)
             case Declined(code, message):
                 self._fail(ticket, errors.Refused(code, message))
             case Unknown(message):
@@ -536,7 +570,7 @@ class Client(Calls):
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Add the valid records, and connect to the members that they name."""
         before = self._core.checker.epoch
-        fault = self._core.learn(records, _now_ms())
+        fault = self._core.learn(records, self._now_ms())
         if fault is not None:
             _log.warning("epoch records were refused: %s", fault)
         for number in range(len(self._connections), self._core.checker.n):
@@ -549,7 +583,7 @@ class Client(Calls):
             self._end_all(self._gone)
         if self._documents is not None:
             self._documents.grow()
-        self._wake.set()
+        self._wake()
 
     def _on_change(self, member: int, up: bool) -> None:
         self._watches.changed(member, up=up)
@@ -557,18 +591,16 @@ class Client(Calls):
             self._claimed = None
             self._core.connected(member)
         else:
-            self._core.disconnected(member, _now_ms())
+            self._core.disconnected(member, self._now_ms())
             if sum(self.connected.values()) < self.needed:
                 self._follower.left()
-        self._wake.set()
+        self._wake()
 
     def _on_message(self, member: int, message: Incoming) -> None:
-        match message:
-            case Page():
-                self._watches.received(member, message)
-            case Busy(request) | Rejected(request) if self._watches.core.is_mine(member, request):
-                self._watches.received(member, message)
-            case _:
-                self._core.received(member, message, _now_ms())
-                self._wake.set()
+        if isinstance(message, Page) or (
+            isinstance(message, _REFUSALS) and self._watches.core.is_mine(member, message.request)
+        ):
+            self._watches.received(member, message)
+        elif self._core.received(member, message, self._now_ms()):
+            self._wake()
         self._follower.fetch_if_behind()

@@ -87,6 +87,6 @@ def share_out(
         start = end - len(group.operations)
         own = results[start:end]
         outcomes.append((group.ticket, Answered(answer.index, revision, own)))
-        revision -= sum(map(writes, own))
+        revision -= writes(own[0]) if len(own) == 1 else sum(map(writes, own))
         end = start
     return outcomes[::-1]

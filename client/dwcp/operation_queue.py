@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
@@ -15,6 +14,8 @@ from dwcp.wire.operations import (
     CloseSession,
     OpenSession,
     Operation,
+    PutRequest,
+    RangeRequest,
     TxnRequest,
     nests_too_deep,
 )
@@ -23,6 +24,7 @@ ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for an envelope without operations: key, signature, three counts, framing."""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
+_PLAIN: Final = (PutRequest, RangeRequest)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -67,89 +69,80 @@ class Group(Struct, frozen=True):
 
     ticket: int
     operations: tuple[Operation, ...]
-    encoded: tuple[msgspec.Raw, ...]
+    encoded: tuple[bytes, ...]
     size_bytes: int
 
 
 class OperationQueue:
-    """A bounded queue of groups. Withdrawn groups are skipped."""
+    """A bounded queue of groups."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._groups: deque[Group] = deque()
-        self._waiting: dict[int, Group] = {}
+        self.groups: dict[int, Group] = {}
+        """The waiting groups by ticket, oldest first. Only this class changes them."""
         self._operations = 0
         self._bytes = 0
 
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def __contains__(self, ticket: int) -> bool:
-        return ticket in self._waiting
-
     def add(self, ticket: int, operations: Sequence[Operation]) -> None:
         """Append a group. Raises Refused when it can never be sent, Busy when the queue is full."""
-        encoded, size_bytes = _encoded(operations)
-        group = Group(ticket, tuple(operations), encoded, size_bytes)
+        if len(operations) != 1 or not _is_plain(operations[0]):
+            _check(operations)
+        encoded = tuple(map(_encode, operations))
+        size_bytes = sum(map(len, encoded))
+        if size_bytes > GROUP_BYTES_MAX:
+            raise TooLarge(size_bytes, GROUP_BYTES_MAX)
+        count, held_bytes = self._operations + len(encoded), self._bytes + size_bytes
         limits = self._limits
-        if (
-            self._operations + len(group.operations) > limits.waiting_operations_max
-            or self._bytes + group.size_bytes > limits.waiting_bytes_max
-        ):
+        if count > limits.waiting_operations_max or held_bytes > limits.waiting_bytes_max:
             raise Busy(
                 f"{self._operations} operations ({self._bytes} bytes) are waiting already: "
                 "wait for some of them, or send from fewer tasks"
             )
-        self._groups.append(group)
-        self._waiting[ticket] = group
-        self._operations += len(group.operations)
-        self._bytes += group.size_bytes
+        self.groups[ticket] = Group(ticket, tuple(operations), encoded, size_bytes)
+        self._operations, self._bytes = count, held_bytes
 
     def withdraw(self, ticket: int) -> bool:
         """Remove a queued group. Returns False if it is not in the queue."""
-        group = self._waiting.get(ticket)
-        if group is None:
-            return False
-        self._forget(group)
-        while self._groups and self._groups[0].ticket not in self._waiting:
-            self._groups.popleft()
-        return True
+        group = self.groups.pop(ticket, None)
+        if group is not None:
+            self._operations -= len(group.operations)
+            self._bytes -= group.size_bytes
+        return group is not None
 
     def fold(self) -> tuple[Group, ...]:
         """Take the groups of the next envelope: at least one, unless none waits."""
+        operations_max = self._limits.envelope_operations_max
+        bytes_max = self._limits.envelope_bytes_max
+        if self._operations <= operations_max and self._bytes <= bytes_max:
+            return self.drain()
         taken: list[Group] = []
         operations = size_bytes = 0
-        while self._groups:
-            group = self._groups[0]
-            if group.ticket in self._waiting:
-                operations += len(group.operations)
-                size_bytes += group.size_bytes
-                if taken and (
-                    operations > self._limits.envelope_operations_max
-                    or size_bytes > self._limits.envelope_bytes_max
-                ):
-                    break
-                taken.append(group)
-                self._forget(group)
-            self._groups.popleft()
+        for group in self.groups.values():
+            operations += len(group.operations)
+            size_bytes += group.size_bytes
+            if taken and (operations > operations_max or size_bytes > bytes_max):
+                break
+            taken.append(group)
+        for group in taken:
+            self.withdraw(group.ticket)
         return tuple(taken)
 
-    def drain(self) -> tuple[int, ...]:
-        """Remove all groups, and return their tickets in order."""
-        tickets = tuple(self._waiting)
-        self._groups.clear()
-        self._waiting.clear()
+    def drain(self) -> tuple[Group, ...]:
+        """Take all groups."""
+        taken = tuple(self.groups.values())
+        self.groups.clear()
         self._operations = self._bytes = 0
-        return tickets
-
-    def _forget(self, group: Group) -> None:
-        del self._waiting[group.ticket]
-        self._operations -= len(group.operations)
-        self._bytes -= group.size_bytes
+        return taken
 
 
-def _encoded(operations: Sequence[Operation]) -> tuple[tuple[msgspec.Raw, ...], int]:
-    """Encode each operation, and total the sizes. Raises Refused if replicas would refuse them."""
+def _is_plain(operation: Operation) -> bool:
+    """True for the most frequent operations, if only their size can be wrong."""
+    kind = type(operation)
+    return kind in _PLAIN or (kind is TxnRequest and not nests_too_deep(operation))
+
+
+def _check(operations: Sequence[Operation]) -> None:
+    """Raise Refused if replicas would refuse these operations."""
     if not operations:
         raise Refused(INVALID_ARGUMENT, "cannot send an empty group: give one operation or more")
     if len(operations) > MAX_ENVELOPE_OPERATIONS:
@@ -163,8 +156,3 @@ def _encoded(operations: Sequence[Operation]) -> tuple[tuple[msgspec.Raw, ...], 
         raise Refused(INVALID_ARGUMENT, "the client opens and closes its sessions by itself")
     if TxnRequest in kinds and any(map(nests_too_deep, operations)):
         raise Refused(INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
-    encoded = [_encode(operation) for operation in operations]
-    size_bytes = sum(map(len, encoded))
-    if size_bytes > GROUP_BYTES_MAX:
-        raise TooLarge(size_bytes, GROUP_BYTES_MAX)
-    return tuple(map(msgspec.Raw, encoded)), size_bytes

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from msgspec import Struct
 
 from dwcp.wire.operations import (
@@ -47,6 +49,22 @@ class Broken(Struct, frozen=True):
 TicketOutcome = Answered | Declined | Unknown | Broken
 
 
+class Waiter(Protocol):
+    """Receives the outcome of a ticket. An asyncio.Future will do. Its methods must not raise."""
+
+    def done(self) -> bool:
+        """True if the outcome is not wanted any more."""
+        ...
+
+    def set_result(self, answered: Answered, /) -> None:
+        """Take the answer."""
+        ...
+
+    def set_exception(self, error: Exception, /) -> None:
+        """Take one of the errors in errors.py."""
+        ...
+
+
 class TicketProgress(Struct, frozen=True):
     """A ticket's progress, for an error message; members by number."""
 
@@ -60,12 +78,10 @@ class TicketProgress(Struct, frozen=True):
 
 def writes(result: Result) -> int:
     """How many revisions the operation with this result made: 0 or 1."""
-    match result:
-        case PutResponse():
-            return 1
-        case DeleteRangeResponse(deleted=deleted) | LeaseRevokeResponse(deleted=deleted):
-            return int(deleted > 0)
-        case TxnResponse(responses=responses):
-            return max(map(writes, responses), default=0)
-        case _:
-            return 0
+    if type(result) is PutResponse:
+        return 1
+    if type(result) is TxnResponse:
+        return int(any(map(writes, result.responses)))
+    if type(result) is DeleteRangeResponse or type(result) is LeaseRevokeResponse:
+        return int(result.deleted > 0)
+    return 0

@@ -53,7 +53,7 @@ from dwcp.reply_checker import (
 )
 from dwcp.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.wire.envelope import Busy, Rejected, Reply
-from dwcp.wire.operations import Failure, Operation, RangeRequest
+from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     Query,
@@ -96,15 +96,18 @@ class ReadOutput(Struct):
 
 
 class _Asked(Struct):
-    """A query in flight.
+    """A query in flight, and its digest.
 
+    Equal reads are asked once, and `order` gives the position of each read's result.
     `others` are members that can still be asked, from `widen_ms` on. `waits_for` are those that
     have not answered yet. `gone` are withdrawn tickets. With `fast`, it is linearizable.
     """
 
     query: Query
+    request: bytes
     fast: bool
     groups: list[Group]
+    order: list[int]
     waits_for: set[int]
     others: set[int]
     began_ms: int
@@ -173,31 +176,38 @@ class Reads:
     @property
     def idle(self) -> bool:
         """True if no read is queued or in flight."""
-        return not self._asked and not any(self._waiting.values())
+        return not (self._asked or self._waiting[True].groups or self._waiting[False].groups)
 
     def is_fast(self, operations: Sequence[Operation]) -> bool | None:
         """True for a fast read, False for a serializable one, None if they go through the log."""
+        is_paused = self._now_ms < self._resume_ms
+        if len(operations) == 1:  # the usual cases, without the general functions
+            if type(only := operations[0]) is PutRequest:
+                return None
+            if type(only) is RangeRequest and (only.serializable or not is_paused):
+                return not only.serializable
         if may_be_old(operations):
             return False
-        is_paused = self._now_ms < self._resume_ms
         if not is_paused and all(isinstance(one, RangeRequest) for one in operations):
             return True
         return None
 
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
+        if self.idle:
+            return None
         times = [a.widen_ms if a.others else a.deadline_ms for a in self._asked.values()]
         times += [
             self._due_ms(fast=fast)
             for fast, queue in self._waiting.items()
-            if queue and self._has_room
+            if queue.groups and self._has_room
         ]
         return min(times, default=None)
 
     def progress(self, ticket: int) -> TicketProgress | None:
         """A ticket's progress, or None if it is unknown here."""
         for fast, queue in self._waiting.items():
-            if ticket in queue:
+            if ticket in queue.groups:
                 return TicketProgress(sent=False, needed=self._enough(fast=fast))
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
@@ -265,21 +275,23 @@ class Reads:
             finding = Finding(lies=(*finding.lies, *lies))
         return finding
 
-    def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput:
-        """Batch waiting reads into queries if there is room, and return all output."""
-        members, self._now_ms = sorted(connected), now_ms
+    def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput | None:
+        """Batch waiting reads into queries if there is room, and return all output, if any."""
+        self._now_ms = now_ms
+        if self.idle and not (self._answered or self._out.ordered or self._out.send):
+            return None
+        members = sorted(connected)
         if self._needs_all:
             self._limit_grace(now_ms)
         for asked in self._answered:
-            self._pacers[asked.fast].answered(
-                len(asked.groups), len(self._waiting[asked.fast]), now_ms - asked.began_ms, now_ms
-            )
+            waiting, took_ms = len(self._waiting[asked.fast].groups), now_ms - asked.began_ms
+            self._pacers[asked.fast].answered(len(asked.groups), waiting, took_ms, now_ms)
         self._answered.clear()
         for fast, queue in self._waiting.items():
-            self._pacers[fast].note_waiting(len(queue), now_ms)
-            if queue and self._due_ms(fast=fast) > now_ms:
+            self._pacers[fast].note_waiting(len(queue.groups), now_ms)
+            if queue.groups and self._due_ms(fast=fast) > now_ms:
                 continue
-            while queue and self._has_room:
+            while queue.groups and self._has_room:
                 groups = queue.fold()
                 if len(members) < self._enough(fast=fast):
                     self._order(groups, "too-few-connected")
@@ -299,7 +311,7 @@ class Reads:
     def _due_ms(self, *, fast: bool) -> int:
         """When to send the next query of this kind."""
         out = sum(asked.fast is fast for asked in self._asked.values())
-        return self._pacers[fast].due_ms(len(self._waiting[fast]), out)
+        return self._pacers[fast].due_ms(len(self._waiting[fast].groups), out)
 
     def _enough(self, *, fast: bool, epoch: int | None = None) -> int:
         """How many replies a query needs, all made in this epoch (default: the newest).
@@ -325,8 +337,10 @@ class Reads:
     ) -> None:
         self._queries += 1
         nonce = digest("query-nonce", self._seed, self._queries.to_bytes(8, "big"))[:NONCE_BYTES]
+        places: dict[bytes, int] = {}
+        order = [places.setdefault(one, len(places)) for group in groups for one in group.encoded]
         # a QueryBody: its fields are an array
-        body = msgspec.msgpack.encode((nonce, [one for group in groups for one in group.encoded]))
+        body = msgspec.msgpack.encode((nonce, list(map(msgspec.Raw, places))))
         sig = self._signer.sign(query_signing_bytes(self._genesis_hash, body))
         query = Query(self._signer.public_key, body, sig)
         self._pacers[fast].sent(now_ms)
@@ -336,10 +350,13 @@ class Reads:
         if not fast and is_enough and self._queries % ASK_ALL_EVERY:
             asked = quickest
         read_ms = self._limits.read_ms
-        self._asked[query.digest()] = _Asked(
+        request = query.digest()
+        self._asked[request] = _Asked(
             query,
+            request,
             fast,
             list(groups),
+            order,
             asked,
             set(members) - asked,
             now_ms,
@@ -360,6 +377,8 @@ class Reads:
         """True if the reply cannot change anything, so its signature need not be checked."""
         content = _content(reply)
         own = asked.votes.get(member, ())
+        if not own and not asked.accepted:
+            return False
         return (
             any(_content(vote) == content for vote in (*own, *asked.accepted[:1]))
             or len(own) >= VOTES_PER_MEMBER_MAX
@@ -404,21 +423,22 @@ class Reads:
 
     def _settle(self, asked: _Asked, best: tuple[QueryReply, ...]) -> tuple[Lie, ...]:
         results = results_of(best[0].results)
-        if results is None or len(results) != sum(len(group.operations) for group in asked.groups):
+        if results is None or len(results) != max(asked.order) + 1:
             self._fall_back(asked, "unfit")
             return ()
+        results = tuple(map(results.__getitem__, asked.order))
         asked.accepted = best
-        del self._asked[asked.query.digest()]
+        del self._asked[asked.request]
         # f+1 members, including an honest one, had executed at least this far
         liars = self._checker.liars_in(best[0].epoch)
         index = sorted((reply.index for reply in best), reverse=True)[liars]
-        start = 0
+        start, revision = 0, best[0].revision
         for group in asked.groups:
-            own = results[start : start + len(group.operations)]
-            answered = Answered(index, best[0].revision, own, ordered=False)
+            end = start + len(group.operations)
             if group.ticket not in asked.gone:
+                answered = Answered(index, revision, results[start:end], ordered=False)
                 self._out.answers.append((group.ticket, answered))
-            start += len(group.operations)
+            start = end
         self.counts["fast" if asked.fast else "serializable"] += len(asked.groups)
         self._answered.append(asked)
         if not asked.fast and not asked.others:
@@ -437,12 +457,12 @@ class Reads:
     def _keep(self, asked: _Asked) -> None:
         """Remember a settled query for a while, so that late lies are detected."""
         if len(asked.accepted[0].results) <= SETTLED_BYTES_MAX:
-            self._settled[asked.query.digest()] = asked
+            self._settled[asked.request] = asked
             if len(self._settled) > SETTLED_MAX:
                 self._settled.popitem(last=False)
 
     def _fall_back(self, asked: _Asked, why: str) -> None:
-        del self._asked[asked.query.digest()]
+        del self._asked[asked.request]
         if asked.fast and self._needs_all:
             self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
             self._resume_ms = self._now_ms + self._pause_ms
@@ -473,4 +493,4 @@ def _content(reply: QueryReply) -> Content:
 
 
 def _too_large(groups: Sequence[Group]) -> bool:
-    return sum(group.size_bytes for group in groups) > MAX_QUERY_BYTES - OVERHEAD_BYTES
+    return sum([group.size_bytes for group in groups]) > MAX_QUERY_BYTES - OVERHEAD_BYTES

@@ -69,6 +69,7 @@ RefusedReason = Literal[
     "unproven",
 ]
 
+_ANSWERS: Final = (Reply, Committed)
 VOTES_PER_MEMBER_MAX: Final = 4
 ANSWER_DROPPED: Final = 15
 """The EnvelopeFailure code for a repeated envelope whose results were already deleted."""
@@ -337,7 +338,7 @@ class Collector:
             return Finding(refused="not-a-member")
         if message.request != self.request:
             return Finding(refused="another-request")
-        if isinstance(message, Reply | Committed):
+        if isinstance(message, _ANSWERS):
             return self._add_answer(member, message)
         if (reason := self._refuse(member, message)) is not None:
             return Finding(refused=reason)
@@ -361,7 +362,7 @@ class Collector:
     @property
     def rejection(self) -> Rejection | None:
         """Why the request is given up: f+1 members with one reason, or n-f with any."""
-        if self.answer is not None:
+        if self.answer is not None or not self._rejected:
             return None
         for reason, count in Counter(r.reason for r in self._rejected.values()).items():
             if count > self._checker.f:

@@ -82,6 +82,7 @@ BUSY_PATIENCE: Final = 3
 BUSY_MS_MIN: Final = 20
 BUSY_MS_MAX: Final = 2000
 
+_SHOW_VIEW: Final = (Reply, Committed, QueryReply)
 _Operations = tuple[Operation, ...] | tuple[msgspec.Raw, ...]
 """To be signed, or encoded already."""
 
@@ -163,12 +164,12 @@ class SessionCore:
     def idle(self) -> bool:
         """Nothing waits and nothing is in flight."""
         reading = self.reads is not None and not self.reads.idle
-        return not self._waiting and not self._in_flight and not reading
+        return not self._waiting.groups and not self._in_flight and not reading
 
     def wants_session(self, now_ms: int) -> bool:
         """True when `open` must be called before anything waiting can be sent."""
         return (
-            bool(self._waiting)
+            bool(self._waiting.groups)
             and not self._usable(now_ms)
             and not any(item.session == 0 for item in self._in_flight.values())
             and (self._reopen_at_ms is None or now_ms >= self._reopen_at_ms)
@@ -177,12 +178,12 @@ class SessionCore:
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
         times = [item.resend_at_ms for item in self._in_flight.values()]
-        if self._waiting and self._reopen_at_ms is not None:
+        if self._waiting.groups and self._reopen_at_ms is not None:
             times.append(self._reopen_at_ms)
         if self._wanted_ms is not None:
             times.append(self._wanted_ms)
-        if self._waiting and self._has_room() and self._session is not None:
-            times.append(self._pacer.due_ms(len(self._waiting), len(self._in_flight)))
+        if self._waiting.groups and self._has_room() and self._session is not None:
+            times.append(self._pacer.due_ms(len(self._waiting.groups), len(self._in_flight)))
         if self.reads is not None and (read_ms := self.reads.deadline_ms()) is not None:
             times.append(read_ms)
         return min(times, default=None)
@@ -192,7 +193,7 @@ class SessionCore:
         if self.reads is not None and (progress := self.reads.progress(ticket)) is not None:
             return progress
         needed = self.checker.needed
-        if ticket in self._waiting:
+        if ticket in self._waiting.groups:
             return TicketProgress(sent=False, needed=needed)
         for item in self._in_flight.values():
             if any(group.ticket == ticket for group in item.groups):
@@ -275,9 +276,9 @@ class SessionCore:
             else:
                 self._resend(item, now_ms)
 
-    def received(self, member: int, message: ReplicaMessage, now_ms: int) -> None:
-        """Take a message that arrived over the connection to `member`."""
-        if isinstance(message, Reply | Committed | QueryReply) and 0 <= member < self.checker.n:
+    def received(self, member: int, message: ReplicaMessage, now_ms: int) -> bool:
+        """Take a message from the connection to `member`. False if it needs no `poll`."""
+        if isinstance(message, _SHOW_VIEW) and 0 <= member < self.checker.n:
             seen = (message.epoch, min(message.view, 2**62))
             self._views[member] = max(self._views.get(member, (0, 1)), seen)
         item = self._in_flight.get(message.request)
@@ -289,27 +290,29 @@ class SessionCore:
             finding = self.reads.received(member, message)
         if finding is None:
             self.refused["unknown-request"] += 1
-            return
+            return False
         if finding.refused is not None:
             self.refused[finding.refused] += 1
-            return
+            return False
         for lie in finding.lies:
             self.lies.setdefault(lie.member, lie)
             self._out.lies.append(lie)
         if item is not None and isinstance(message, Busy):
             self._back_off(item, message, now_ms)
-        elif item is not None:
-            self._judge(item, now_ms)
+            return True
+        is_settled = item is not None and self._judge(item, now_ms)
+        return is_settled or collector is None or bool(finding.lies)
 
     def poll(self, now_ms: int) -> Output:
         """Batch waiting operations into envelopes if there is room, and return all output."""
         self._poll_reads(now_ms)
-        self._pacer.note_waiting(len(self._waiting), now_ms)
-        due_ms = self._pacer.due_ms(len(self._waiting), len(self._in_flight))
-        while due_ms <= now_ms and self._waiting and self._has_room() and self._usable(now_ms):
+        waiting = self._waiting.groups
+        self._pacer.note_waiting(len(waiting), now_ms)
+        is_due = waiting and self._pacer.due_ms(len(waiting), len(self._in_flight)) <= now_ms
+        while is_due and waiting and self._has_room() and self._usable(now_ms):
             assert self._session is not None, "only an open session is usable"
             groups = self._waiting.fold()
-            operations = tuple(one for group in groups for one in group.encoded)
+            operations = tuple([msgspec.Raw(one) for group in groups for one in group.encoded])
             self._sequence += 1
             self.envelopes += 1
             self._pacer.sent(now_ms)
@@ -320,9 +323,9 @@ class SessionCore:
         return out
 
     def _poll_reads(self, now_ms: int) -> None:
-        if self.reads is None:
+        out = None if self.reads is None else self.reads.poll(now_ms, self._connected)
+        if out is None:
             return
-        out = self.reads.poll(now_ms, self._connected)
         self._out.send += out.send
         self._out.outcomes += out.answers
         for group in out.ordered:
@@ -347,8 +350,8 @@ class SessionCore:
         """A session is open and was used lately enough that the replicas still know it."""
         if self._session is None:
             return False
-        busy = any(item.session == self._session for item in self._in_flight.values())
-        return busy or now_ms - self._last_used_ms <= self.limits.session_idle_ms_max
+        is_fresh = now_ms - self._last_used_ms <= self.limits.session_idle_ms_max
+        return is_fresh or any(item.session == self._session for item in self._in_flight.values())
 
     def _sign(self, session: int, sequence: int, acked: int, operations: _Operations) -> Envelope:
         """Sign an EnvelopeBody of these; its fields are an array."""
@@ -406,7 +409,8 @@ class SessionCore:
 
     # --- judging ---------------------------------------------------------------------------
 
-    def _judge(self, item: InFlight, now_ms: int) -> None:
+    def _judge(self, item: InFlight, now_ms: int) -> bool:
+        """Settle a request if its outcome is known. Returns True if it is."""
         if (answer := item.collector.answer) is not None:
             self._settle(item, now_ms)
             if item.session == 0:
@@ -419,6 +423,9 @@ class SessionCore:
                 self._open_failed(declined(rejection), now_ms)
             else:
                 self._rejected(item, rejection, now_ms)
+        else:
+            return False
+        return True
 
     def _settle(self, item: InFlight, now_ms: int) -> None:
         """Complete a request: free its place, acknowledge it, and keep its collector."""
@@ -426,7 +433,7 @@ class SessionCore:
         self._last_used_ms = now_ms
         if item.session:
             took_ms = now_ms - item.started_ms
-            self._pacer.answered(len(item.groups), len(self._waiting), took_ms, now_ms)
+            self._pacer.answered(len(item.groups), len(self._waiting.groups), took_ms, now_ms)
         if item.session == self._session:
             self._settled.add(item.sequence)
             while self._acked + 1 in self._settled:
@@ -456,11 +463,11 @@ class SessionCore:
             self._fail_waiting(outcome)
 
     def _fail_waiting(self, outcome: TicketOutcome) -> None:
-        self._out.outcomes.extend((ticket, outcome) for ticket in self._waiting.drain())
+        self._out.outcomes.extend((group.ticket, outcome) for group in self._waiting.drain())
 
     def _answered(self, item: InFlight, answer: Answer, now_ms: int) -> None:
         results = results_of(answer.results)
-        count = sum(len(group.operations) for group in item.groups)
+        count = sum([len(group.operations) for group in item.groups])
         match results:
             case (EnvelopeFailure(code, message),):
                 self._refused_whole(item, code, message, now_ms)

@@ -476,3 +476,17 @@ def test_replies_of_the_old_members_still_answer_what_they_were_asked() -> None:
     asking.core.received(1, old, asking.now_ms)
     asking.poll()
     assert isinstance(asking.outcomes[ticket], Answered)
+
+
+def test_equal_reads_of_one_query_are_asked_once() -> None:
+    asking, other = Asking(), RangeRequest(b"other")
+    tickets = [asking.core.submit(reads) for reads in ([READ], [other, READ], [READ])]
+    (_, query), *_ = asking.poll()
+    assert isinstance(query, Query)
+    assert decode_query_body(query.body).operations == (READ, other)
+    found = RangeResponse(count=1), RangeResponse(count=2)
+    for member in range(3):
+        asking.say(member, query, results(*found))
+    asking.poll()
+    answers = [asking.outcomes[ticket] for ticket in tickets]
+    assert [one.results for one in answers] == [found[:1], found[::-1], found[:1]]

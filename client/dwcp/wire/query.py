@@ -71,13 +71,13 @@ def may_be_old(operations: Sequence[Operation]) -> bool:
 
     As in etcd, this includes a transaction whose ranges are all serializable.
     """
-    return all(map(_may_be_old, operations))
-
-
-def _may_be_old(operation: Operation) -> bool:
-    if isinstance(operation, TxnRequest):
-        return may_be_old(operation.success) and may_be_old(operation.failure)
-    return isinstance(operation, RangeRequest) and operation.serializable
+    for operation in operations:
+        if type(operation) is TxnRequest:
+            if not may_be_old((*operation.success, *operation.failure)):
+                return False
+        elif type(operation) is not RangeRequest or not operation.serializable:
+            return False
+    return True
 
 
 _decode_body: Callable[[bytes], QueryBody] = decoder_of(QueryBody)
