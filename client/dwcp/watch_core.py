@@ -253,6 +253,9 @@ class WatchCore:
         watch = self._asked.get((member, message.request))
         if watch is None:
             self.refused["unknown-request"] += 1
+        elif isinstance(message, Page) and _is_late(watch, watch.claims[member], message):
+            self._forget(member, watch.claims[member])
+            self._pull(watch, member)
         elif (reason := self._checker.refuse(member, message, bytes(SIGNATURE_BYTES))) is not None:
             self.refused[reason] += 1
         elif isinstance(message, Busy):
@@ -446,6 +449,12 @@ class WatchCore:
         self.lies[member] = what
         self._out.liars.append((member, what))
         self.disconnected(member)
+
+
+def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:
+    """True if a page covers only what others have confirmed. It is dropped without a check."""
+    is_plain = not (page.compact_revision or claims.prompt or claims.part)
+    return is_plain and claims.after < page.upto <= (watch.delivered, LAST)
 
 
 def _fault(

@@ -242,3 +242,17 @@ def test_empty_pages_do_not_keep_a_watch_busy() -> None:
     assert world.tell(1, pulls[1]), "the others are heard as always"
     world.core.forgive()
     assert set(world.pulls()) == {3}
+
+
+def test_a_page_that_comes_after_its_events_were_delivered_needs_no_check() -> None:
+    world = Watching()
+    asked = world.pulls()
+    assert not world.tell(0, asked[0])
+    assert world.tell(1, asked[1])
+    forged = replace(world.page(2, asked[2], b"other", None), sig=bytes(64))
+    world.core.received(2, forged)
+    assert not world.delivered()
+    assert not world.core.refused
+    assert world.asked[2].after == (2, LAST), "the member is asked for what follows"
+    world.core.received(3, replace(forged, request=asked[3].digest(), member=3, upto=(3, LAST)))
+    assert world.core.refused == {"signature": 1}, "a page with anything new is checked"

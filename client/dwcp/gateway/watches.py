@@ -22,7 +22,11 @@ from dwcp.watch import News, Watch
 from dwcp.wire.operations import StatusRequest, StatusResponse
 
 RESPONSES_WAITING_MAX: Final = 64
-"""The limit for one stream's queued responses. Its watches wait while the queue is full."""
+"""The limit for the items in one stream's queue. Its watches wait while the queue is full."""
+ITEM_BYTES: Final = 16 * 1024
+"""Responses share an item of the queue until it has this size."""
+OBJECT_BYTES: Final = 512
+"""The approximate memory of a response in addition to its content."""
 FRAGMENT_BYTES: Final = 1024 * 1024
 """Larger responses are split into fragments if the client asked for that."""
 PROGRESS_TRIES: Final = 50
@@ -70,6 +74,9 @@ class _Stream:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
+        self._open: list[pb.WatchResponse] | None = None
+        """The last item of the queue, while small responses may be added to it."""
+        self._open_bytes = self._putting = 0
         self._watches: dict[int, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
@@ -81,8 +88,10 @@ class _Stream:
         """The store's revision and last compaction, read once for each batch of requests."""
 
     async def next(self) -> Sequence[pb.WatchResponse]:
-        """The next response, or its fragments. Raises the error that ended the stream."""
+        """The next responses. Raises the error that ended the stream."""
         found = await self._responses.get()
+        if found is self._open:
+            self._open = None
         if isinstance(found, Exception):
             raise found
         return [found] if isinstance(found, pb.WatchResponse) else found
@@ -121,11 +130,20 @@ class _Stream:
                 if self._progress is None or self._progress.done():
                     self._progress = self.start(self._report_progress())
 
+    async def _put(self, item: _Queued) -> None:
+        """Wait for room. Until the item is queued, `_deliver_now` lets nothing overtake it."""
+        self._putting += 1
+        try:
+            await self._responses.put(item)
+        finally:
+            self._putting -= 1
+            self._open = None
+
     async def _run(self, work: Coroutine[Any, Any, None]) -> None:
         try:
             await work
         except Exception as error:  # noqa: BLE001 passed on to the stream's reader
-            await self._responses.put(error)
+            await self._put(error)
 
     # --- watches -----------------------------------------------------------------------------
 
@@ -148,7 +166,7 @@ class _Stream:
             return await self._refuse(EMPTY_RANGE if empty else str(refused))
         number = request.watch_id or self._free_number()
         header = self._backend.header(revision)
-        await self._responses.put(pb.WatchResponse(header=header, watch_id=number, created=True))
+        await self._put(pb.WatchResponse(header=header, watch_id=number, created=True))
         if self._closing:
             return None
         watch.begin(revision, compacted)
@@ -171,7 +189,7 @@ class _Stream:
 
     async def _refuse(self, reason: str) -> None:
         """Report that a watch could not be created."""
-        await self._responses.put(
+        await self._put(
             pb.WatchResponse(
                 header=self._backend.header(self._backend.newest),
                 watch_id=NO_WATCH,
@@ -189,17 +207,17 @@ class _Stream:
         entry.task.cancel()
         await asyncio.wait([entry.task])
         header = self._backend.header(self._backend.newest)
-        await self._responses.put(pb.WatchResponse(header=header, watch_id=number, canceled=True))
+        await self._put(pb.WatchResponse(header=header, watch_id=number, canceled=True))
 
     async def _deliver(self, entry: _Entry) -> None:
         """Queue a watch's events until it ends."""
         try:
             async for news in entry.watch:
                 if responses := self._prepare(entry, news):
-                    await self._responses.put(responses)
+                    await self._put(responses)
                 self._advance(entry, news)
         except errors.Refused as refused:
-            await self._responses.put(self._ended(entry.number, refused))
+            await self._put(self._ended(entry.number, refused))
         finally:
             self._watches.pop(entry.number, None)
             self._moved.set()
@@ -207,21 +225,28 @@ class _Stream:
 
     def _deliver_now(self, entry: _Entry, news: News) -> bool:
         """Queue news if there is room. Waking a task for each watch would cost twice as much."""
-        if self._responses.full():
+        if self._putting or (self._open is None and self._responses.full()):
             return False
         if responses := self._prepare(entry, news):
-            self._responses.put_nowait(responses)
+            if self._open is None:
+                self._open = []
+                self._open_bytes = 0
+                self._responses.put_nowait(self._open)
+            self._open += responses
+            self._open_bytes += responses[0].ByteSize() + OBJECT_BYTES
+            if self._open_bytes >= ITEM_BYTES or len(responses) > 1:
+                self._open = None
         self._advance(entry, news)
         return True
 
     def _prepare(self, entry: _Entry, news: News) -> Sequence[pb.WatchResponse]:
         """A response or its fragments. Queue them as one item: clients expect nothing between."""
         # until a watch begins, its progress is a revision that may not exist yet
-        if news.revision >= entry.request.start_revision:
-            self._backend.newest = max(self._backend.newest, news.revision)
-        if news.revision > self._backend.newest or not (
-            news.events or entry.request.progress_notify
-        ):
+        if news.revision > self._backend.newest:
+            if news.revision < entry.request.start_revision:
+                return ()
+            self._backend.newest = news.revision
+        if not (news.events or entry.request.progress_notify):
             return ()
         self._sent_revision = max(self._sent_revision, news.revision)
         return self._responses_of(entry, news)
@@ -229,7 +254,8 @@ class _Stream:
     def _advance(self, entry: _Entry, news: News) -> None:
         entry.revision = news.revision
         entry.heard += 1
-        self._moved.set()
+        if self._progress is not None:
+            self._moved.set()
 
     def _responses_of(self, entry: _Entry, news: News) -> Sequence[pb.WatchResponse]:
         backend = self._backend
@@ -281,7 +307,7 @@ class _Stream:
             revision = self._reached()
             if revision is not None:
                 header = self._backend.header(revision)
-                await self._responses.put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
+                await self._put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
                 return
 
     def _lives(self, entry: _Entry) -> bool:

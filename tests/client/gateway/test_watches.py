@@ -188,10 +188,14 @@ async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.W
         yield await requests.get()
 
 
+@pytest.mark.parametrize("shared", [1, 3])
 @in_loop
-async def test_each_watch_stays_in_order_when_its_stream_is_full() -> None:
+async def test_each_watch_stays_in_order_when_its_stream_is_full(
+    monkeypatch: pytest.MonkeyPatch, shared: int
+) -> None:
     """Some events are queued at once, and others by their watch's task when there is room."""
-    count = 2 * watches.RESPONSES_WAITING_MAX
+    monkeypatch.setattr(watches, "ITEM_BYTES", shared * watches.OBJECT_BYTES)
+    count = 2 * shared * watches.RESPONSES_WAITING_MAX
     requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
     for _ in range(count):
         requests.put_nowait(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
@@ -208,6 +212,29 @@ async def test_each_watch_stays_in_order_when_its_stream_is_full() -> None:
                 answer = await anext(answers)
                 seen[answer.watch_id] += [event.kv.mod_revision for event in answer.events]
         assert list(seen.values()) == [written] * count
+
+
+@in_loop
+async def test_no_event_overtakes_a_progress_notification_that_waits_for_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
+    async with running() as found, asyncio.timeout(WAIT_S):
+        stream = watches._Stream(found.backend)
+        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        await stream.next()
+        (entry,) = stream._watches.values()
+        first = (await found.client.put("k", "v")).revision
+        await until(lambda: entry.revision == first, what="the event fills the queue")
+        await stream._take(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+        await until(lambda: stream._putting == 1, what="the notification waits")
+        second = (await found.client.put("k", "v")).revision
+        await until(lambda: stream._sent_revision == second, what="the next event has come")
+        seen: list[int] = []
+        while len(seen) < 3:
+            seen += [response.header.revision for response in await stream.next()]
+        await stream.close()
+        assert seen == [first, first, second]
 
 
 @pytest.mark.slow
