@@ -81,8 +81,9 @@ def client_page() -> Iterator[str]:
 
 def metrics_page() -> Iterator[str]:
     """Yield the paragraphs of the page with all Prometheus metrics."""
-    replica = ReplicaMetrics()
+    replica, gateway = ReplicaMetrics(), GatewayMetrics()
     replica.committed(0.0)  # some metrics appear only after the first request
+    gateway.answered("/health", "200", 0.0)
     yield "# Metrics"
     yield (
         "Each process serves its metrics at `/metrics`, in Prometheus format. A metric with\n"
@@ -90,7 +91,7 @@ def metrics_page() -> Iterator[str]:
     )
     for title, port, registry in (
         ("Replica", "On the client port.", replica.registry),
-        ("Gateway", "On the port of etcd's API, and on `--probes`.", GatewayMetrics().registry),
+        ("Gateway", "On the port of etcd's API, and on `--probes`.", gateway.registry),
         ("Operator", "On port 8080.", OperatorMetrics()._registry),
     ):
         yield from (f"## {title}", port)

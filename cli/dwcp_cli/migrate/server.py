@@ -11,7 +11,7 @@ A refused step is answered with 409 and the reason.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -27,7 +27,7 @@ from dwcp.gateway.backends import Backends, Caller
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
-from dwcp.gateway.services import STREAMS, UNARY, Stream, Unary
+from dwcp.gateway.services import STREAMS, UNARY, Direct, Stream, Unary
 from dwcp_cli.migrate.follower import MigrationError
 from dwcp_cli.migrate.proxy import Proxy
 from dwcp_cli.migrate.stores import header_of
@@ -84,6 +84,7 @@ class _Rpc(RpcServer):
 
     unary = _UNARY
     streams = _STREAMS
+    direct: Mapping[str, Direct] = {}
 
 
 class _Http(Gateway):

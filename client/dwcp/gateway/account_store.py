@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -35,6 +35,8 @@ KEY: Final = HIDDEN + b"dwcp/accounts"
 RETRY_S: Final = 0.5
 TRIES: Final = 20
 RESERVED: Final = "keys that begin with 16 bytes of 255 are reserved for the gateway"
+_INTERVALS: Final = (RangeRequest, DeleteRangeRequest)
+_Interval = TypeVar("_Interval", bound=RangeRequest | DeleteRangeRequest | Compare)
 _log = logging.getLogger(__name__)
 
 
@@ -45,14 +47,14 @@ class AccountStore:
         self._client = client
         self._timeout_ms = timeout_ms
         self._known = asyncio.Event()
+        self.is_known = False
+        """True once the accounts have been read."""
         self.accounts = Accounts()
         """The latest known accounts."""
         self.tokens = Tokens(self._stored, secret)
 
     async def known(self) -> None:
         """Wait until the accounts have been read. Raises errors.TimedOut."""
-        if self._known.is_set():
-            return
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
                 await self._known.wait()
@@ -114,6 +116,7 @@ class AccountStore:
         found = Accounts() if kv is None else msgspec.json.decode(kv.value, type=Accounts)
         if kv is None or found.revision >= self.accounts.revision:  # ignore older versions
             self.accounts = found
+        self.is_known = True
         self._known.set()
 
 
@@ -137,23 +140,25 @@ async def open_accounts(
 
 def visible(operation: Operation) -> Operation:
     """The operation without the hidden keys. Raises errors.Refused when it names one of them."""
-    if isinstance(operation, TxnRequest):
-        compare = tuple(
-            msgspec.structs.replace(one, range_end=visible_end(one.key, one.range_end))
-            for one in operation.compare
-        )
-        return TxnRequest(compare, _visible(operation.success), _visible(operation.failure))
-    if isinstance(operation, RangeRequest | DeleteRangeRequest):
-        range_end = visible_end(operation.key, operation.range_end)
-        if range_end != operation.range_end:
-            return msgspec.structs.replace(operation, range_end=range_end)
-    elif isinstance(operation, PutRequest):
+    if type(operation) is PutRequest:
         visible_end(operation.key, b"")
+    elif isinstance(operation, _INTERVALS):
+        return _clipped(operation)
+    elif type(operation) is TxnRequest:
+        compare = tuple(map(_clipped, operation.compare))
+        return TxnRequest(compare, _visible(operation.success), _visible(operation.failure))
     return operation
 
 
+def _clipped(interval: _Interval) -> _Interval:
+    range_end = visible_end(interval.key, interval.range_end)
+    if range_end == interval.range_end:
+        return interval
+    return msgspec.structs.replace(interval, range_end=range_end)
+
+
 def _visible(operations: tuple[TxnOperation, ...]) -> tuple[TxnOperation, ...]:
-    return tuple(visible(one) for one in operations)  # type: ignore[misc]
+    return tuple(map(visible, operations))  # type: ignore[arg-type]
 
 
 def visible_end(key: bytes, range_end: bytes) -> bytes:

@@ -12,7 +12,9 @@ from dwcp.client import Client
 from dwcp.gateway.account_store import AccountStore, visible, visible_end
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.logins import Logins
+from dwcp.gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp.gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
+from dwcp.outcomes import Answered
 from dwcp.results import Header
 from dwcp.watch import News, Watch
 from dwcp.wire.operations import Operation, RangeRequest
@@ -54,6 +56,8 @@ class Backend:
         self.address = ""
         self.newest = 1
         """The highest revision of any answer so far."""
+        self._empty = EmptyAnswer(header=self.header(0))
+        self._empty_header, self._empty_index = self._empty.header, -1
         self.last_news: tuple[News, WatchResponse] | None = None
         """The latest news of any watch, and its response. Watches of equal keys share both."""
 
@@ -92,6 +96,14 @@ class Backend:
         return ResponseHeader(
             cluster_id=self.cluster_id, member_id=self.member_id, revision=revision, raft_term=1
         )
+
+    def empty_answer(self, answered: Answered) -> EmptyAnswer:
+        """An answer with only a header, valid until the next call. All methods encode it alike."""
+        header = self._empty_header
+        if answered.index != self._empty_index:  # members change only between entries
+            header.member_id, self._empty_index = self.member_id, answered.index
+        header.revision = answered.revision
+        return self._empty
 
 
 def check_size(size_bytes: int) -> None:

@@ -85,20 +85,27 @@ class Backends:
 
     async def choose(self, method: str, caller: Caller) -> Backend:
         """The backend for a call of this method (Service.Method). Raises errors.Refused."""
-        logins = self.own.logins
+        if (backend := self.choose_now(method, caller)) is not None:
+            return backend
+        assert self.own.accounts is not None, "only they can be unknown"
+        await self.own.accounts.known()
+        return await self.choose(method, caller)
+
+    def choose_now(self, method: str, caller: Caller) -> Backend | None:
+        """Like `choose`, but returns None while the cluster's users have not been read."""
+        logins, store = self.own.logins, self.own.accounts
         if method == "Auth.Authenticate":
             return self.own
         if logins is not None:
             if method == "Auth.AuthStatus":
                 return self.own
             return self._others[logins.client_of(caller.token, caller.common_name)]
-        if self.own.accounts is None:
+        if store is not None and not store.is_known:
+            return None
+        if store is None or not store.accounts.enabled:
             return self.own
-        await self.own.accounts.known()
-        if not self.own.accounts.accounts.enabled:
-            return self.own
-        user = self.own.accounts.user_of(caller.token, caller.common_name)
-        if method in _FOR_ROOT and not self.own.accounts.accounts.is_root(user):
+        user = store.user_of(caller.token, caller.common_name)
+        if method in _FOR_ROOT and not store.accounts.is_root(user):
             refuse("permission denied", errors.PERMISSION_DENIED)
         return self.own.acting_as(user)
 

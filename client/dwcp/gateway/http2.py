@@ -13,9 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections import deque
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 import hpack
 
@@ -33,6 +32,7 @@ DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION =
     9,
 )
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
+_LAST_HEADERS: Final = END_HEADERS | END_STREAM
 
 NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, FRAME_SIZE_ERROR = 0, 1, 3, 6
 REFUSED_STREAM, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 9, 11
@@ -49,12 +49,15 @@ DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """`Stream.room` waits while a stream has more unsent bytes than this."""
-PING_GAP_S: Final = 0.1
+PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
 _CACHED_BLOCKS_MAX: Final = 64
+_REFERENCES: Final = bytes(range(129, 255))
+"""The fields that are one byte: an index of the table (RFC 7541, section 6.1)."""
 
 _FRAME: Final = struct.Struct(">HBBBL")
 """Length in 16 and 8 bits, type, flags, stream."""
+_FRAME_BYTES: Final = _FRAME.size
 _SETTING: Final = struct.Struct(">HL")
 _NUMBER: Final = struct.Struct(">L")
 _SETTINGS_STREAMS, _SETTINGS_WINDOW, _SETTINGS_HEADERS = 3, 4, 6
@@ -84,6 +87,20 @@ def header_block(*fields: tuple[bytes, bytes]) -> bytes:
     return bytes(block)
 
 
+def header_fields(decoder: hpack.Decoder, block: bytes) -> dict[bytes, bytes]:
+    """Decode a header block. Raises hpack.HPACKError.
+
+    A call with a deadline has a new `grpc-timeout` field, so its block is never the same. Most
+    fields before it are references of one byte, and looking them up here halves the time.
+    """
+    rest = block.lstrip(_REFERENCES)
+    known = decoder.header_table.get_by_index
+    found = dict([known(byte & 127) for byte in block[: len(block) - len(rest)]])
+    if rest:
+        found.update(decoder.decode(rest, raw=True))
+    return found
+
+
 def _length(size: int) -> bytes:
     """RFC 7541, section 5.1, with a prefix of 7 bits."""
     if size < 127:
@@ -93,6 +110,14 @@ def _length(size: int) -> bytes:
         found.append(rest % 128 + 128)
         rest //= 128
     return bytes((*found, rest))
+
+
+class Work(Protocol):
+    """What prepares the answer to a call, for example a task."""
+
+    def cancel(self) -> object:
+        """Stop working."""
+        ...
 
 
 class Stream:
@@ -111,10 +136,10 @@ class Stream:
         "on_ready",
         "ready_bytes",
         "tail",
-        "task",
         "unsent",
         "unsent_bytes",
         "window",
+        "work",
     )
 
     def __init__(
@@ -131,10 +156,10 @@ class Stream:
         self.on_ready: Callable[[], None] | None = None
         """Called once when the request is complete, or has more than `ready_bytes`."""
         self.ready_bytes = STREAM_WINDOW
-        self.task: asyncio.Task[None] | None = None
+        self.work: Work | None = None
         """Cancelled when the client cancels the call."""
         self.window = connection.stream_window
-        self.unsent: deque[memoryview] = deque()
+        self.unsent: list[memoryview] = []
         self.unsent_bytes = 0
         self.tail = b""
         self._taken = 0
@@ -160,9 +185,14 @@ class Stream:
             self._taken = 0
         return found
 
+    @property
+    def is_full(self) -> bool:
+        """True if too much data is queued for the client."""
+        return self.unsent_bytes > UNSENT_BYTES_MAX or self.connection.full
+
     async def room(self) -> None:
-        """Wait while too much data is queued for the client."""
-        while self.unsent_bytes > UNSENT_BYTES_MAX or self.connection.full:
+        """Wait until the stream is not full."""
+        while self.is_full:
             self._roomy = asyncio.get_running_loop().create_future()
             await self._roomy
 
@@ -190,6 +220,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, accept: Callable[[Stream], None]) -> None:
         self._accept = accept
         self._streams: dict[int, Stream] = {}
+        self._drained: asyncio.Future[None] | None = None
         self._last = 0
         self._closing = False
         self._rest = b""
@@ -229,14 +260,20 @@ class Connection(asyncio.Protocol):
             data = self._rest + data
         at, end = 0, len(data)
         try:
-            while end - at >= _FRAME.size:
+            while (start := at + _FRAME_BYTES) <= end:
                 high, low, kind, flags, number = _FRAME.unpack_from(data, at)
-                start = at + _FRAME.size
-                at = start + (high << 8 | low)
-                if at > end:
-                    at = start - _FRAME.size
+                if (following := start + (high << 8 | low)) > end:
                     break
-                self._on_frame(kind, flags, number & WINDOW_MAX, data[start:at])
+                at = following
+                number, payload = number & WINDOW_MAX, data[start:at]
+                if self._open is not None:
+                    self._on_continuation(kind, flags, number, payload)
+                elif kind == DATA:
+                    self._on_data(flags, number, payload)
+                elif kind == HEADERS:
+                    self._on_headers(flags, number, payload)
+                else:
+                    self._on_control(kind, flags, number, payload)
         except Http2Error as error:
             self.close(error.code, str(error))
             return
@@ -267,9 +304,11 @@ class Connection(asyncio.Protocol):
 
     # --- the servers' interface ------------------------------------------------------------------
 
-    def tasks(self) -> list[asyncio.Task[None]]:
-        """The tasks that are still working on an answer."""
-        return [stream.task for stream in self._streams.values() if stream.task is not None]
+    async def drained(self) -> None:
+        """Wait until no stream is open."""
+        if self._streams:
+            self._drained = self._loop.create_future()
+            await self._drained
 
     def retire(self) -> None:
         """Accept no new streams. The client opens another connection for them."""
@@ -290,14 +329,16 @@ class Connection(asyncio.Protocol):
 
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
         """See Stream.answer. Data beyond the client's windows is sent later."""
-        if stream.number not in self._streams:
+        number, size, pack = stream.number, len(data), _FRAME.pack
+        if number not in self._streams:
             return
         stream.begun = True
-        out = frame(HEADERS, END_HEADERS, stream.number, head) if head else b""
-        size = len(data)
-        if stream.unsent or size > min(self._window, stream.window, FRAME_BYTES_MAX):
-            if out:
-                self._send(out)
+        out = self._out
+        if not out:
+            self._loop.call_soon(self._flush)
+        if head:
+            out += (pack(len(head) >> 8, len(head) & 255, HEADERS, END_HEADERS, number), head)
+        if stream.unsent or size > self._window or size > stream.window or size > FRAME_BYTES_MAX:
             if data:
                 stream.unsent.append(memoryview(data))
                 stream.unsent_bytes += size
@@ -305,25 +346,19 @@ class Connection(asyncio.Protocol):
             self._push(stream)
             return
         if size:
-            out += frame(DATA, 0, stream.number, data)
+            out += (pack(size >> 8, size & 255, DATA, 0, number), data)
             self._window -= size
             stream.window -= size
         if tail:
-            out += frame(HEADERS, END_HEADERS | END_STREAM, stream.number, tail)
-        self._send(out)
-        if tail:
+            out += (pack(len(tail) >> 8, len(tail) & 255, HEADERS, _LAST_HEADERS, number), tail)
             self._finish(stream)
 
     # --- frames ----------------------------------------------------------------------------------
 
-    def _on_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if self._open is not None and (kind != CONTINUATION or number != self._open[0]):
-            raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted")
-        if kind == DATA:
-            self._on_data(flags, number, payload)
-        elif kind in (HEADERS, CONTINUATION):
-            self._on_headers(kind, flags, number, payload)
-        elif kind == WINDOW_UPDATE:
+    def _on_control(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        if kind == CONTINUATION:
+            raise Http2Error(PROTOCOL_ERROR, "a continuation of nothing")
+        if kind == WINDOW_UPDATE:
             self._on_window(number, _only_number(payload))
         elif kind == RST_STREAM:
             _only_number(payload)
@@ -373,26 +408,30 @@ class Connection(asyncio.Protocol):
             raise Http2Error(FLOW_CONTROL_ERROR, "more data than was allowed")
         stream.arrived(payload, ended=bool(flags & END_STREAM))
 
-    def _on_headers(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if kind == CONTINUATION:
-            if self._open is None:
-                raise Http2Error(PROTOCOL_ERROR, "a continuation of nothing")
-            _, first_flags, block = self._open
-            block += payload
-            if len(block) > HEADERS_BYTES_MAX:
-                raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
-            if not flags & END_HEADERS:
-                return
-            flags, payload, self._open = first_flags, bytes(block), None
+    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
+        if flags & PADDED:
+            payload = _unpadded(payload)
+        if flags & PRIORITY:
+            payload = payload[5:]
+        if flags & END_HEADERS:
+            headers = self._blocks.get(payload) or self._decoded(payload)
+            self._on_block(number, headers, ended=bool(flags & END_STREAM))
         else:
-            if flags & PADDED:
-                payload = _unpadded(payload)
-            if flags & PRIORITY:
-                payload = payload[5:]
-            if not flags & END_HEADERS:
-                self._open = (number, flags, bytearray(payload))
-                return
-        self._on_block(number, self._decoded(payload), ended=bool(flags & END_STREAM))
+            self._open = (number, flags, bytearray(payload))
+
+    def _on_continuation(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        assert self._open is not None, "a header block is incomplete"
+        first_number, first_flags, block = self._open
+        if kind != CONTINUATION or number != first_number:
+            raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted")
+        block += payload
+        if len(block) > HEADERS_BYTES_MAX:
+            raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
+        if flags & END_HEADERS:
+            self._open = None
+            self._on_block(
+                number, self._decoded(bytes(block)), ended=bool(first_flags & END_STREAM)
+            )
 
     def _on_block(self, number: int, headers: dict[bytes, bytes], *, ended: bool) -> None:
         stream = self._streams.get(number)
@@ -414,21 +453,19 @@ class Connection(asyncio.Protocol):
             stream.arrived(b"", ended=True)
 
     def _decoded(self, block: bytes) -> dict[bytes, bytes]:
-        """A header block's fields.
+        """Decode a header block, and remember it in `_blocks` if it can be reused.
 
         Clients repeat the same few bytes for each call. A block that contains only table references
         (all bytes above 127) keeps its meaning until another block changes the table.
         """
-        found = self._blocks.get(block)
-        if found is None:
-            try:
-                found = dict(self._decoder.decode(block, raw=True))
-            except hpack.HPACKError as error:
-                raise Http2Error(COMPRESSION_ERROR, str(error)) from None
-            if min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
-                self._blocks.clear()
-            else:
-                self._blocks[block] = found
+        try:
+            found = header_fields(self._decoder, block)
+        except hpack.HPACKError as error:
+            raise Http2Error(COMPRESSION_ERROR, str(error)) from None
+        if min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
+            self._blocks.clear()
+        else:
+            self._blocks[block] = found
         return found
 
     def _on_settings(self, payload: bytes) -> None:
@@ -472,30 +509,37 @@ class Connection(asyncio.Protocol):
             part = first[:count]
             self._send(frame(DATA, 0, stream.number, part))
             if len(part) == len(first):
-                stream.unsent.popleft()
+                del stream.unsent[0]
             else:
                 stream.unsent[0] = first[count:]
             stream.unsent_bytes -= len(part)
             self._window -= len(part)
             stream.window -= len(part)
         if stream.tail:
-            self._send(frame(HEADERS, END_HEADERS | END_STREAM, stream.number, stream.tail))
+            self._send(frame(HEADERS, _LAST_HEADERS, stream.number, stream.tail))
             self._finish(stream)
         stream.woken()
 
     def _finish(self, stream: Stream) -> None:
         """End an answered stream. Reset it if the client is still sending (section 8.1)."""
-        del self._streams[stream.number]
+        self._remove(stream)
         if not stream.ended:
             self._send(frame(RST_STREAM, 0, stream.number, _NUMBER.pack(NO_ERROR)))
 
     def _forget(self, stream: Stream) -> None:
         """The client cancelled the call."""
-        self._streams.pop(stream.number, None)
+        work = stream.work
+        self._remove(stream)
         stream.unsent.clear()
         stream.unsent_bytes = 0
-        if stream.task is not None:
-            stream.task.cancel()
+        if work is not None and not stream.tail:
+            work.cancel()
+
+    def _remove(self, stream: Stream) -> None:
+        del self._streams[stream.number]
+        stream.work = stream.on_ready = None  # they refer to the stream, and cycles are freed late
+        if self._drained is not None and not self._streams and not self._drained.done():
+            self._drained.set_result(None)
 
     def _send(self, data: bytes) -> None:
         """Queue data. All data from one iteration of the loop is sent in one write."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.kv_pb2 import Event
 from dwcp.gateway.proto.kv_pb2 import KeyValue as KeyValueMessage
+from dwcp.outcomes import writes
 from dwcp.wire.operations import (
     Compare,
     DeleteRangeRequest,
@@ -21,7 +22,6 @@ from dwcp.wire.operations import (
     TxnOperation,
     TxnRequest,
     TxnResponse,
-    TxnResult,
 )
 from dwcp.wire.watch import WatchEvent
 
@@ -48,13 +48,14 @@ def named(names: tuple[_T, ...], number: int, where: str) -> _T:
 
 def range_of(m: pb.RangeRequest) -> RangeRequest:
     """Convert a range request. Raises BadMessageError."""
+    order, target = m.sort_order, m.sort_target
     return RangeRequest(
         m.key,
         m.range_end,
         m.limit,
         m.revision,
-        named(_ORDERS, m.sort_order, "sort_order"),
-        named(_SORT_TARGETS, m.sort_target, "sort_target"),
+        named(_ORDERS, order, "sort_order") if order else "NONE",
+        named(_SORT_TARGETS, target, "sort_target") if target else "KEY",
         m.serializable,
         m.keys_only,
         m.count_only,
@@ -77,10 +78,11 @@ def delete_of(m: pb.DeleteRangeRequest) -> DeleteRangeRequest:
 
 def txn_of(m: pb.TxnRequest) -> TxnRequest:
     """Convert a transaction. Raises BadMessageError."""
+    # slices are lists, which are faster to iterate over than protobuf's containers
     return TxnRequest(
-        tuple(_compare(one) for one in m.compare),
-        tuple(_operation(one) for one in m.success),
-        tuple(_operation(one) for one in m.failure),
+        tuple(map(_compare, m.compare[:])),
+        tuple(map(_operation, m.success[:])),
+        tuple(map(_operation, m.failure[:])),
     )
 
 
@@ -117,9 +119,11 @@ def _operation(m: pb.RequestOp) -> TxnOperation:
 # --- out ---------------------------------------------------------------------------------------
 
 
-def key_value(kv: KeyValue) -> KeyValueMessage:
-    """A key as stored."""
-    return KeyValueMessage(
+def key_value(
+    kv: KeyValue, make: Callable[..., KeyValueMessage] = KeyValueMessage
+) -> KeyValueMessage:
+    """A key as stored. `make` can be a list's `add`, which saves a copy."""
+    return make(
         key=kv.key,
         create_revision=kv.create_revision,
         mod_revision=kv.mod_revision,
@@ -131,78 +135,73 @@ def key_value(kv: KeyValue) -> KeyValueMessage:
 
 def put_response(result: PutResponse, header: pb.ResponseHeader) -> pb.PutResponse:
     """etcd's answer to a put."""
-    if result.prev_kv is None:
-        return pb.PutResponse(header=header)
-    return pb.PutResponse(header=header, prev_kv=key_value(result.prev_kv))
+    return _fill_put(pb.PutResponse(header=header), result)
 
 
 def range_response(result: RangeResponse, header: pb.ResponseHeader) -> pb.RangeResponse:
     """etcd's answer to a range."""
-    return pb.RangeResponse(
-        header=header, kvs=map(key_value, result.kvs), more=result.more, count=result.count
-    )
+    return _fill_range(pb.RangeResponse(header=header), result)
 
 
 def delete_response(
     result: DeleteRangeResponse, header: pb.ResponseHeader
 ) -> pb.DeleteRangeResponse:
     """etcd's answer to a deletion."""
-    return pb.DeleteRangeResponse(
-        header=header, deleted=result.deleted, prev_kvs=map(key_value, result.prev_kvs)
-    )
+    return _fill_delete(pb.DeleteRangeResponse(header=header), result)
 
 
 def txn_response(result: TxnResponse, header: pb.ResponseHeader) -> pb.TxnResponse:
     """etcd's answer to a transaction. The inner answers' headers contain only a revision."""
-    before = header.revision - 1 if _writes(result) else header.revision
-    responses, _ = _response_ops(result, header.revision, before)
-    return pb.TxnResponse(header=header, succeeded=result.succeeded, responses=responses)
+    answer, revision = pb.TxnResponse(header=header), header.revision
+    _fill_txn(answer, result, revision, revision - writes(result))
+    return answer
 
 
-def _writes(result: TxnResult) -> bool:
-    match result:
-        case PutResponse():
-            return True
-        case DeleteRangeResponse():
-            return result.deleted > 0
-        case TxnResponse():
-            return any(map(_writes, result.responses))
-        case _:
-            return False
+# Messages are filled in place: a message that is passed to another one is copied, at each level.
 
 
-def _response_ops(
-    result: TxnResponse, revision: int, reached: int
-) -> tuple[list[pb.ResponseOp], int]:
-    """The answers in a transaction, and the revision that they have reached.
+def _fill_put(answer: pb.PutResponse, result: PutResponse) -> pb.PutResponse:
+    if result.prev_kv is not None:
+        answer.prev_kv.CopyFrom(key_value(result.prev_kv))
+    return answer
+
+
+def _fill_range(answer: pb.RangeResponse, result: RangeResponse) -> pb.RangeResponse:
+    answer.more, answer.count = result.more, result.count
+    for kv in result.kvs:
+        key_value(kv, answer.kvs.add)
+    return answer
+
+
+def _fill_delete(
+    answer: pb.DeleteRangeResponse, result: DeleteRangeResponse
+) -> pb.DeleteRangeResponse:
+    answer.deleted = result.deleted
+    for kv in result.prev_kvs:
+        key_value(kv, answer.prev_kvs.add)
+    return answer
+
+
+def _fill_txn(answer: pb.TxnResponse, result: TxnResponse, revision: int, reached: int) -> int:
+    """Add a transaction's answers, and return the revision that they have reached.
 
     Before the first write, this is the previous transaction's revision. etcd reports none for a
     nested transaction.
     """
-    made: list[pb.ResponseOp] = []
+    answer.succeeded = result.succeeded
     for one in result.responses:
+        step = answer.responses.add()
         if isinstance(one, TxnResponse):
-            inner, reached = _response_ops(one, revision, reached)
-            txn = pb.TxnResponse(
-                header=pb.ResponseHeader(), succeeded=one.succeeded, responses=inner
-            )
-            made.append(pb.ResponseOp(response_txn=txn))
-            continue
-        reached = revision if _writes(one) else reached
-        made.append(_response_op(one, pb.ResponseHeader(revision=reached)))
-    return made, reached
-
-
-def _response_op(
-    result: PutResponse | RangeResponse | DeleteRangeResponse, header: pb.ResponseHeader
-) -> pb.ResponseOp:
-    match result:
-        case PutResponse():
-            return pb.ResponseOp(response_put=put_response(result, header))
-        case RangeResponse():
-            return pb.ResponseOp(response_range=range_response(result, header))
-        case DeleteRangeResponse():
-            return pb.ResponseOp(response_delete_range=delete_response(result, header))
+            step.response_txn.header.SetInParent()
+            reached = _fill_txn(step.response_txn, one, revision, reached)
+        elif isinstance(one, RangeResponse):
+            _fill_range(step.response_range, one).header.revision = reached
+        elif isinstance(one, PutResponse):
+            _fill_put(step.response_put, one).header.revision = reached = revision
+        else:
+            reached = revision if one.deleted else reached
+            _fill_delete(step.response_delete_range, one).header.revision = reached
+    return reached
 
 
 def event_messages(events: Iterable[WatchEvent]) -> list[Event]:

@@ -3,13 +3,54 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Gauge
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from dwcp.client import Client
 
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
+_BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
+
+
+@dataclass(slots=True)
+class _Times:
+    """How many requests fell into each bucket, and their total time."""
+
+    buckets: list[int] = field(default_factory=lambda: [0] * len(_BOUNDS))
+    total_s: float = 0.0
+
+
+class _Requests(Collector):
+    """Requests by path and code. The library's own metrics take three locks for each request."""
+
+    def __init__(self) -> None:
+        self.times: defaultdict[tuple[str, str], _Times] = defaultdict(_Times)
+
+    def collect(self) -> Iterator[Metric]:
+        """The samples for Prometheus."""
+        counts = CounterMetricFamily(
+            "dwcp_gateway_requests", "Requests answered.", labels=("path", "code")
+        )
+        seconds = HistogramMetricFamily(
+            "dwcp_gateway_seconds", "Time from a request's arrival to its answer.", labels=("path",)
+        )
+        by_path: defaultdict[str, list[_Times]] = defaultdict(list)
+        for (path, code), times in self.times.items():
+            counts.add_metric((path, code), sum(times.buckets))
+            by_path[path].append(times)
+        for path, parts in by_path.items():
+            totals = accumulate(map(sum, zip(*(part.buckets for part in parts), strict=True)))
+            buckets = list(zip(_BOUNDS, totals, strict=True))
+            seconds.add_metric((path,), buckets, sum(part.total_s for part in parts))
+        yield from (counts, seconds)
 
 
 class GatewayMetrics:
@@ -17,16 +58,8 @@ class GatewayMetrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self.requests = Counter(
-            "dwcp_gateway_requests", "Requests answered.", ("path", "code"), registry=self.registry
-        )
-        self.seconds = Histogram(
-            "dwcp_gateway_seconds",
-            "Time from a request's arrival to its answer.",
-            ("path",),
-            buckets=_SECONDS,
-            registry=self.registry,
-        )
+        self.requests = _Requests()
+        self.registry.register(self.requests)
         self.liars = Gauge(
             "dwcp_gateway_liars",
             "Replicas proven to have lied to the gateway.",
@@ -50,17 +83,12 @@ class GatewayMetrics:
             registry=self.registry,
         )
 
-        self._bound: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-        """Cached, because looking up a metric by its labels costs more than updating it."""
-
     def answered(self, path: str, code: str, began_s: float) -> None:
         """Count a request that arrived at `began_s` of the monotonic clock."""
-        found = self._bound.get((path, code))
-        if found is None:
-            found = self.requests.labels(path, code), self.seconds.labels(path)
-            self._bound[path, code] = found
-        found[0].inc()
-        found[1].observe(time.monotonic() - began_s)
+        took_s = time.monotonic() - began_s
+        times = self.requests.times[path, code]
+        times.buckets[bisect_left(_SECONDS, took_s)] += 1
+        times.total_s += took_s
 
     def update(self, client: Client) -> None:
         """Update the metrics from the client's state."""

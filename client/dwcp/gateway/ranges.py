@@ -30,6 +30,11 @@ async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, Ran
         # a read is refused with this code for one reason only: its answer is too large
         if refused.code != errors.RESOURCE_EXHAUSTED:
             raise
+    return await read_large_range(backend, asked)
+
+
+async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
+    """Read a range in pages. Raises errors.DWCPError."""
     in_order = asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
     wanted = asked.limit if in_order and asked.limit > 0 else 0
     header, found = await _read_pages(backend, asked, wanted)

@@ -11,8 +11,8 @@ import asyncio
 import logging
 import struct
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
@@ -20,12 +20,24 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from dwcp import errors
-from dwcp.gateway.backend import INTERNAL, REQUEST_BYTES_MAX, UNIMPLEMENTED, check_size, code_of
+from dwcp.gateway.account_store import visible
+from dwcp.gateway.backend import (
+    INTERNAL,
+    REQUEST_BYTES_MAX,
+    UNIMPLEMENTED,
+    Backend,
+    check_size,
+    code_of,
+)
 from dwcp.gateway.backends import Backends, Caller, common_name_of
 from dwcp.gateway.http2 import Connection, Stream, header_block
 from dwcp.gateway.json_mapping import BadMessageError
+from dwcp.gateway.messages import range_response
 from dwcp.gateway.metrics import GatewayMetrics
-from dwcp.gateway.services import METHODS, STREAMS, UNARY, Method
+from dwcp.gateway.ranges import read_large_range
+from dwcp.gateway.services import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
+from dwcp.outcomes import Answered
+from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest
 
 SHUTDOWN_S: Final = 2.0
 _PREFIX: Final = struct.Struct(">BL")
@@ -35,10 +47,12 @@ _HEAD: Final = _STATUS_200 + header_block((b"content-type", b"application/grpc")
 _OK: Final = header_block((b"grpc-status", b"0"))
 _UNKNOWN: Final = header_block((b"grpc-status", b"2"))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
+_SUCCEEDED: Final = "grpc-0"
+_CANCELLED: Final = "grpc-1"
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
-_Work = Callable[[Stream, Method], Coroutine[Any, Any, None]]
+_Work = Callable[[], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
 
 
@@ -47,6 +61,7 @@ class RpcServer:
 
     unary = UNARY
     streams = STREAMS
+    direct: Mapping[str, Direct] = DIRECT
 
     def __init__(self, backends: Backends, metrics: GatewayMetrics) -> None:
         self._backends = backends
@@ -63,9 +78,10 @@ class RpcServer:
         connections = list(self._connections)
         for connection in connections:
             connection.retire()
-        tasks = [task for connection in connections for task in connection.tasks()]
-        if tasks:
-            await asyncio.wait(tasks, timeout=SHUTDOWN_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SHUTDOWN_S):
+                for connection in connections:
+                    await connection.drained()
         for connection in connections:
             connection.close()
 
@@ -79,35 +95,38 @@ class RpcServer:
             _refuse(stream, UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
         elif method.name in self.unary:
             stream.ready_bytes = REQUEST_BYTES_MAX + _PREFIX.size
-            stream.on_ready = partial(self._start, self._unary, stream, method)
+            stream.on_ready = partial(self._call, stream, method)
         else:
-            self._start(self._stream, stream, method)
+            _start(self._metrics, stream, method, partial(self._stream, stream, method))
 
-    def _start(self, work: _Work, stream: Stream, method: Method) -> None:
-        stream.task = asyncio.create_task(self._guarded(work, stream, method))
-
-    async def _guarded(self, work: _Work, stream: Stream, method: Method) -> None:
-        """Run a call, send its status to the client, and count it."""
+    def _call(self, stream: Stream, method: Method) -> None:
+        """Start a unary call whose request has arrived."""
         began_s = time.monotonic()
-        code = 0
         try:
-            await work(stream, method)
+            if not self._call_directly(stream, method, began_s):
+                _start(self._metrics, stream, method, partial(self._unary, stream, method))
         except Exception as error:  # noqa: BLE001 the caller gets the error
-            failure = code_of(error)
-            if failure is None:
-                _log.exception("%s failed", method.name)
-                failure = INTERNAL, "internal error: see the gateway's log"
-            code = failure[0]
-            _refuse(stream, *failure)
-        finally:
-            self._metrics.answered(method.path, f"grpc-{code}", began_s)
+            self._metrics.answered(method.path, _fail(stream, method, error), began_s)
+
+    def _call_directly(self, stream: Stream, method: Method, began_s: float) -> bool:
+        """Start a call without a task. Returns False if it needs one."""
+        direct = self.direct.get(method.name)
+        if direct is None:
+            return False
+        backend = self._backends.choose_now(method.name, _caller(stream))
+        if backend is None:
+            return False
+        operation = visible(direct.operation_of(_only_request(stream, method)))
+        if backend.user is not None:
+            if type(operation) is PutRequest and operation.lease:
+                return False  # the user's right to the lease's other keys must be checked
+            backend.check(operation)
+        _DirectCall(self._metrics, stream, method, direct, backend, operation, began_s)
+        return True
 
     async def _unary(self, stream: Stream, method: Method) -> None:
         backend = await self._backends.choose(method.name, _caller(stream))
-        message = _next_message(stream)
-        if message is None:
-            raise BadMessageError("the request has no message")
-        answer = await self.unary[method.name][0](backend, decode(method, message))
+        answer = await self.unary[method.name][0](backend, _only_request(stream, method))
         stream.answer(_HEAD, _framed(answer), _OK)
 
     async def _stream(self, stream: Stream, method: Method) -> None:
@@ -117,8 +136,125 @@ class RpcServer:
         ) as answers:
             async for answer in answers:
                 stream.answer(b"" if stream.begun else _HEAD, _framed(answer), b"")
-                await stream.room()
+                if stream.is_full:
+                    await stream.room()
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
+
+
+class _DirectCall:
+    """A call that is one operation, submitted on creation. It is the client's Waiter for it.
+
+    A task and its chain of coroutines would take longer than the rest of the call.
+    """
+
+    __slots__ = (
+        "_backend",
+        "_began_s",
+        "_direct",
+        "_method",
+        "_metrics",
+        "_operation",
+        "_stream",
+        "_ticket",
+    )
+
+    def __init__(
+        self,
+        metrics: GatewayMetrics,
+        stream: Stream,
+        method: Method,
+        direct: Direct,
+        backend: Backend,
+        operation: Operation,
+        began_s: float,
+    ) -> None:
+        self._metrics = metrics
+        self._stream = stream
+        self._method = method
+        self._direct = direct
+        self._backend = backend
+        self._operation = operation
+        self._began_s = began_s
+        self._ticket = backend.client.submit((operation,), self, backend.timeout_ms)
+        stream.work = self
+
+    def cancel(self) -> None:
+        """The caller has gone."""
+        self._backend.client.withdraw(self._ticket)
+        self._metrics.answered(self._method.path, _CANCELLED, self._began_s)
+
+    def done(self) -> bool:
+        """See Waiter. A cancelled call is withdrawn at once."""
+        return False
+
+    def set_result(self, answered: Answered) -> None:
+        """See Waiter."""
+        backend, direct, result = self._backend, self._direct, answered.results[0]
+        if type(result) is not type(direct.empty):
+            return self._take_other(result)
+        if answered.revision > backend.newest:
+            backend.newest = answered.revision
+        try:
+            empty = backend.empty_answer(answered)
+            answer = empty if result == direct.empty else direct.answer_of(result, empty.header)
+            self._stream.answer(_HEAD, _framed(answer), _OK)
+        except Exception as error:  # noqa: BLE001 the caller gets the error
+            return self.set_exception(error)
+        return self._metrics.answered(self._method.path, _SUCCEEDED, self._began_s)
+
+    def set_exception(self, error: Exception) -> None:
+        """See Waiter."""
+        code = _fail(self._stream, self._method, error)
+        self._metrics.answered(self._method.path, code, self._began_s)
+
+    def _take_other(self, result: object) -> None:
+        asked = self._operation
+        if not isinstance(result, Failure):
+            what = f"{asked!r:.100} was answered by {result!r:.100}"
+            self.set_exception(errors.BrokenAnswer(what))
+        elif isinstance(asked, RangeRequest) and result.code == errors.RESOURCE_EXHAUSTED:
+            work = partial(self._read_pages, asked)
+            _start(self._metrics, self._stream, self._method, work, self._began_s)
+        else:
+            self.set_exception(errors.Refused(result.code, result.message))
+
+    async def _read_pages(self, asked: RangeRequest) -> None:
+        header, result = await read_large_range(self._backend, asked)
+        answer = range_response(result, self._backend.header(header.revision))
+        self._stream.answer(_HEAD, _framed(answer), _OK)
+
+
+def _start(
+    metrics: GatewayMetrics,
+    stream: Stream,
+    method: Method,
+    work: _Work,
+    began_s: float | None = None,
+) -> None:
+    """Run a call in a task, send its status to the client, and count it."""
+    began_s = time.monotonic() if began_s is None else began_s
+
+    async def run() -> None:
+        code = _CANCELLED
+        try:
+            await work()
+            code = _SUCCEEDED
+        except Exception as error:  # noqa: BLE001 the caller gets the error
+            code = _fail(stream, method, error)
+        finally:
+            metrics.answered(method.path, code, began_s)
+
+    stream.work = asyncio.create_task(run())
+
+
+def _fail(stream: Stream, method: Method, error: Exception) -> str:
+    """End a call with an error. Returns its code for the metrics."""
+    failure = code_of(error)
+    if failure is None:
+        _log.error("%s failed", method.name, exc_info=error)
+        failure = INTERNAL, "internal error: see the gateway's log"
+    _refuse(stream, *failure)
+    return f"grpc-{failure[0]}"
 
 
 class _RpcConnection(Connection):
@@ -127,12 +263,12 @@ class _RpcConnection(Connection):
     def __init__(self, accept: Any, living: set[_RpcConnection]) -> None:
         super().__init__(accept)
         self._living = living
-        self.common_name = ""
+        self.without_token = Caller()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._living.add(self)
-        self.common_name = common_name_of(transport)
+        self.without_token = Caller("", common_name_of(transport))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -142,26 +278,32 @@ class _RpcConnection(Connection):
 async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream."""
     while True:
-        data = _next_message(stream)
-        if data is not None:
-            yield decode(method, data)
+        if (end := _message_end(stream.body)) is not None:
+            yield decode(method, stream.take(end)[_PREFIX.size :])
         elif stream.ended:
             return
         else:
             await stream.more()
 
 
-def _next_message(stream: Stream) -> bytes | None:
-    """Take the first buffered message, if it is complete. Raises errors.Refused."""
-    if len(stream.body) < _PREFIX.size:
+def _only_request(stream: Stream, method: Method) -> Message:
+    """The request of a unary call. Raises errors.Refused, BadMessageError."""
+    end = _message_end(stream.body)
+    if end is None:
+        raise BadMessageError("the request has no message")
+    return decode(method, bytes(stream.body[_PREFIX.size : end]))
+
+
+def _message_end(body: bytearray) -> int | None:
+    """Where the first buffered message ends, if it is complete. Raises errors.Refused."""
+    if len(body) < _PREFIX.size:
         return None
-    compressed, size = _PREFIX.unpack_from(stream.body)
+    compressed, size = _PREFIX.unpack_from(body)
     if compressed:
         raise errors.Refused(UNIMPLEMENTED, "grpc: compressed messages are not supported")
     check_size(size)
-    if len(stream.body) < _PREFIX.size + size:
-        return None
-    return stream.take(_PREFIX.size + size)[_PREFIX.size :]
+    end: int = _PREFIX.size + size
+    return None if len(body) < end else end
 
 
 def _framed(answer: Message) -> bytes:
@@ -181,7 +323,9 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    return Caller(token.decode("utf-8", "replace"), stream.connection.common_name)
+    if not token:
+        return stream.connection.without_token
+    return Caller(token.decode("utf-8", "replace"), stream.connection.without_token.common_name)
 
 
 def decode(method: Method, data: bytes) -> Message:

@@ -14,8 +14,16 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from dwcp.gateway import auth, keys, locks, maintenance, watches
+from dwcp.gateway import auth, keys, locks, maintenance, messages, watches
 from dwcp.gateway.proto import election_pb2, lock_pb2, rpc_pb2
+from dwcp.wire.operations import (
+    DeleteRangeResponse,
+    Operation,
+    PutResponse,
+    RangeResponse,
+    Result,
+    TxnResponse,
+)
 
 Unary = Callable[[Any, Any], Awaitable[Message]]
 """Called with a Backend (or another server's equivalent) and the request."""
@@ -79,6 +87,24 @@ STREAMS: Final[dict[str, tuple[Stream, str]]] = {
     "Maintenance.Snapshot": (maintenance.snapshot, "maintenance/snapshot"),
     "Election.Observe": (locks.observe, "election/observe"),
 }
+
+
+@dataclass(frozen=True, slots=True)
+class Direct:
+    """A method that is one operation. `empty` is the result whose answer has only a header."""
+
+    operation_of: Callable[[Any], Operation]
+    answer_of: Callable[[Any, rpc_pb2.ResponseHeader], Message]
+    empty: Result
+
+
+DIRECT: Final = {
+    "KV.Range": Direct(messages.range_of, messages.range_response, RangeResponse()),
+    "KV.Put": Direct(messages.put_of, messages.put_response, PutResponse()),
+    "KV.DeleteRange": Direct(messages.delete_of, messages.delete_response, DeleteRangeResponse()),
+    "KV.Txn": Direct(messages.txn_of, messages.txn_response, TxnResponse()),
+}
+"""The most frequent methods. gRPC answers them like those of UNARY, but without a task."""
 PATHS: Final = {
     f"/v3/{path}": name
     for name, (_, paths) in (*UNARY.items(), *STREAMS.items())

@@ -5,7 +5,7 @@ Streams get no span: a watch can last for days.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
@@ -15,7 +15,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from dwcp.gateway.http2 import Stream
 from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
-from dwcp.gateway.services import PATHS, Method
+from dwcp.gateway.services import PATHS, Direct, Method
 from dwcp.tracing.export import W3C, get_tracer
 
 _TRACER: Final = get_tracer()
@@ -23,6 +23,8 @@ _TRACER: Final = get_tracer()
 
 class TracedRpcServer(RpcServer):
     """Traces gRPC calls."""
+
+    direct: Mapping[str, Direct] = {}  # a span needs the context of a task
 
     async def _unary(self, stream: Stream, method: Method) -> None:
         with _span(method.name, stream.headers.get(b"traceparent", b"").decode("latin-1")):

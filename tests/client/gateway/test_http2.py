@@ -28,6 +28,22 @@ SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261220"))
 VALUE_BYTES = 1_400_000
 
 
+def test_headers_with_a_new_deadline_in_each_call_are_decoded() -> None:
+    """Each deadline moves the other fields in the table, until they drop out of it."""
+    encoder, decoder = hpack.Encoder(), hpack.Decoder()
+    for number in range(300):
+        fields = {
+            b":method": b"POST",
+            b":path": (PUT if number % 7 else RANGE).encode(),
+            b"content-type": b"application/grpc",
+            b"grpc-timeout": b"%du" % (5_000_000 - number),
+            b"token": b"user-%d" % (number % 3),
+        }
+        assert http2.header_fields(decoder, encoder.encode(list(fields.items()))) == fields
+    with pytest.raises(hpack.HPACKError):
+        http2.header_fields(hpack.Decoder(), b"\xfe")
+
+
 class Raw:
     """A client that sends arbitrary frames."""
 

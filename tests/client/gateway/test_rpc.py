@@ -102,8 +102,7 @@ def test_errors_have_etcds_codes_and_texts() -> None:
         found.backend.timeout_ms = 100
         code, text = await fails("KV.Put", PUT)
         assert (code, text.split(":")[1]) == (14, " request timed out")
-        samples = [m for family in found.metrics.requests.collect() for m in family.samples]
-        codes = {m.labels["code"] for m in samples if m.labels["path"] == "/etcdserverpb.KV/Put"}
+        codes = {code for path, code in found.metrics.requests.times if path.endswith("KV/Put")}
         assert codes == {"grpc-3", "grpc-14"}
 
     with_channel(run)
