@@ -8,8 +8,9 @@ log up to there.
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import Annotated, Literal
+import struct
+from functools import lru_cache
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -19,9 +20,11 @@ MemberId = Annotated[int, Meta(ge=0, lt=1024)]
 """A member's position in the epoch record's list of members."""
 View = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Index = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+_POSITION: Final = struct.Struct(">QQQ")
+"""Epoch, term and index."""
 
 
-class Header(Struct, frozen=True, array_like=True, dict=True):
+class Header(Struct, frozen=True, array_like=True):
     """APPEND: an entry's position in the log, signed by the leader of its term.
 
     `batch` is the digest of the entry's body. `prev` is the hash of the entry at index-1.
@@ -34,25 +37,14 @@ class Header(Struct, frozen=True, array_like=True, dict=True):
     prev: Hash
     sig: Signature
 
+    @lru_cache(maxsize=4096)  # noqa: B019 every vote repeats the header, and needs its hash
     def hash(self) -> bytes:
         """The entry's hash: h(i) = H(h(i-1), epoch, term, i, batch digest)."""
-        return self._hash
-
-    @cached_property
-    def _hash(self) -> bytes:  # cached: every vote, and every count of votes, needs the hash
         return digest("entry", self.prev, self.signed_payload())
 
     def signed_payload(self) -> bytes:
         """The signed fields, each with a fixed width."""
-        return b"".join(
-            (
-                self.epoch.to_bytes(8, "big"),
-                self.term.to_bytes(8, "big"),
-                self.index.to_bytes(8, "big"),
-                self.batch,
-                self.prev,
-            )
-        )
+        return _POSITION.pack(self.epoch, self.term, self.index) + self.batch + self.prev
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the leader signs."""
@@ -73,16 +65,8 @@ def vote_signing_bytes(
     scope: Scope, kind: VoteKind, header: Header, state: bytes | None = None
 ) -> bytes:
     """The bytes that a voter signs. `state` is the state digest of a checkpoint vote."""
-    payload = b"".join(
-        (
-            header.epoch.to_bytes(8, "big"),
-            header.term.to_bytes(8, "big"),
-            header.index.to_bytes(8, "big"),
-            header.hash(),
-            state or b"",
-        )
-    )
-    return scope.signing_bytes(kind, payload)
+    position = _POSITION.pack(header.epoch, header.term, header.index)
+    return scope.signing_bytes(kind, position + header.hash() + (state or b""))
 
 
 class VoteSig(Struct, frozen=True, array_like=True):

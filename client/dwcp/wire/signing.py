@@ -48,6 +48,12 @@ def _opening(kind: str) -> bytes:
     return _PREFIX + len(name).to_bytes(8, "big") + name
 
 
+@cache
+def _signed_opening(kind: str) -> bytes:
+    name = kind.encode()
+    return _PREFIX + bytes((len(name),)) + name
+
+
 class Scope(Struct, frozen=True):
     """The cluster (genesis hash) and epoch (record hash) in which a signature is valid."""
 
@@ -56,8 +62,7 @@ class Scope(Struct, frozen=True):
 
     def signing_bytes(self, kind: str, payload: bytes) -> bytes:
         """The bytes to sign for a message of this kind."""
-        name = kind.encode()
-        return b"".join((_PREFIX, bytes((len(name),)), name, self.genesis, self.record, payload))
+        return b"".join((_signed_opening(kind), self.genesis, self.record, payload))
 
 
 def unscoped(kind: str, payload: bytes) -> bytes:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from dwcp.wire.envelope import Batch, decode_batch
+from dwcp.wire.envelope import Batch, Envelope, decode_batch
 from dwcp.wire.peer import Entry, Header
 from dwcp.wire.switch import Switch
 
@@ -28,6 +28,7 @@ class Slot(Struct, frozen=True):
     """An entry of the log, with values that are derived from it."""
 
     entry: Entry
+    header: Header
     hash: bytes
     stamp_ms: int
     requests: tuple[bytes, ...]
@@ -42,13 +43,9 @@ class Slot(Struct, frozen=True):
     @classmethod
     def decoded(cls, entry: Entry, batch: Batch) -> Slot:
         """Like `of`, for a body that is already decoded."""
-        requests = tuple(envelope.digest() for envelope in batch.envelopes)
-        return cls(entry, entry.header.hash(), batch.stamp_ms, requests, batch.switch)
-
-    @property
-    def header(self) -> Header:
-        """The signed header of the entry."""
-        return self.entry.header
+        requests = tuple(map(Envelope.digest, batch.envelopes))
+        header = entry.header
+        return cls(entry, header, header.hash(), batch.stamp_ms, requests, batch.switch)
 
 
 class Log:
@@ -62,19 +59,14 @@ class Log:
         self._base_stamp_ms = stamp_ms
         self._base_body: bytes | None = None
         self._slots: list[Slot] = []
+        self._find_end()
 
-    @property
-    def last(self) -> int:
+    def _find_end(self) -> None:
+        # These are attributes, not properties, because a write reads them about 100 times.
+        self.last = self.base.index + len(self._slots)
         """The highest index in the log."""
-        return self.base.index + len(self._slots)
-
-    @property
-    def tip(self) -> Point:
+        self.tip = self.point(self.last)
         """The position of the last entry, or the base if the log is empty."""
-        if not self._slots:
-            return self.base
-        slot = self._slots[-1]
-        return Point(self.last, slot.hash, slot.header.term)
 
     @property
     def stamp_ms(self) -> int:
@@ -88,15 +80,15 @@ class Log:
 
     def slot(self, index: int) -> Slot | None:
         """Return the entry at `index`, or None."""
-        offset = index - self.base.index - 1
-        return self._slots[offset] if 0 <= offset < len(self._slots) else None
+        base = self.base.index
+        return self._slots[index - base - 1] if base < index <= self.last else None
 
     def hash_at(self, index: int) -> bytes | None:
         """Return h(index), or None if the log doesn't contain it."""
-        if index == self.base.index:
-            return self.base.hash
-        slot = self.slot(index)
-        return slot.hash if slot else None
+        base = self.base.index
+        if base < index <= self.last:
+            return self._slots[index - base - 1].hash
+        return self.base.hash if index == base else None
 
     def point(self, index: int) -> Point:
         """The position at an index of the log."""
@@ -141,6 +133,7 @@ class Log:
             later = (header.epoch, header.term) >= (below.epoch, below.term)
             assert later, f"term went back at {header.index}"
         self._slots.append(slot)
+        self._find_end()
 
     def truncate(self, last: int) -> list[Slot]:
         """Remove and return all entries after `last`, in order."""
@@ -148,6 +141,7 @@ class Log:
         offset = last - self.base.index
         dropped = self._slots[offset:]
         del self._slots[offset:]
+        self._find_end()
         return dropped
 
     def cut(self, index: int) -> list[Slot]:
@@ -163,6 +157,7 @@ class Log:
         """Continue from a base that this log doesn't contain. Returns all old entries."""
         dropped, self._slots = self._slots, []
         self.base, self._base_stamp_ms, self._base_body = base, stamp_ms, body
+        self._find_end()
         return dropped
 
     def body_at(self, index: int) -> bytes | None:

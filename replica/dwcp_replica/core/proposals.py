@@ -23,6 +23,11 @@ from dwcp_replica.core.epochs.triggers import switch_fault
 from dwcp_replica.core.state import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_BYTES_MAX, Core
 
 
+def may_have_batch(core: Core) -> bool:
+    """False if `next_batch` would find nothing. This is so after most events, and quick to see."""
+    return core.due_ms is not None or core.switch_wanted is not None or core.pool.has_unproposed
+
+
 def next_batch(core: Core) -> Batch | None:
     """The next batch that the leader should propose: a SWITCH, or else the waiting requests.
 

@@ -12,10 +12,14 @@ from typing import Any, Final
 
 from dwcp.wire.epochs import CertifiedRecord, EpochBound, Records
 from dwcp.wire.peer import (
+    Append,
     Certificate,
     CheckpointVote,
+    Commit,
     Header,
     PeerMessage,
+    Prepare,
+    PrePrepare,
     Status,
 )
 from dwcp.wire.records import EpochRecord, Member
@@ -73,6 +77,7 @@ from dwcp_replica.core.tables import (
 DRIVERS: Final[dict[str, Callable[[], Driver]]] = {"pbft": pbft.driver, "raft": raft.driver}
 """The drivers by the protocol of the epoch record."""
 EPOCHS_AT_ONCE_MAX: Final = 8
+_VOTING: Final = frozenset((Append, PrePrepare, Prepare, Commit))
 
 
 class Replica:
@@ -136,12 +141,12 @@ class Replica:
             self._dispatch(event)
             self._follow_up()
         ready, self._core.out = self._core.out, Ready()
-        return self._addressed(ready)
+        return self._addressed(ready) if ready.send else ready
 
     def _addressed(self, ready: Ready) -> Ready:
         """Convert the receivers' numbers into places of the directory."""
         directory = self._keeper.directory
-        if directory.is_plain or not ready.send:
+        if directory.is_plain:
             return ready
         places = [place for place in directory.places() if place != self._place]
         sent: list[Outbound] = []
@@ -256,9 +261,10 @@ class Replica:
 
     def _dispatch(self, event: Input | Preference) -> None:
         core = self._core
+        if type(event) is Received:  # the most frequent event, and patterns are slow
+            self._receive(event.sender, event.message)
+            return
         match event:
-            case Received():  # the most frequent events come first, and without slow patterns
-                self._receive(event.sender, event.message)
             case Tick():
                 now_ms = event.now_ms
                 assert now_ms >= core.now_ms, f"time went back: {core.now_ms} -> {now_ms}"
@@ -396,7 +402,9 @@ class Replica:
         """Pass a message of the current epoch, or of no epoch, to its handler."""
         core, keeper = self._core, self._keeper
         kind = type(message)
-        if isinstance(message, Records):
+        if kind in _VOTING and not (core.sealed or core.waiting) and kind in self._handlers:
+            self._handlers[kind](core, sender, message)  # the same as below, without the search
+        elif isinstance(message, Records):
             self._take_records(sender, message)
         elif isinstance(message, EpochBound):
             self._take_records(sender, Records(message.records))

@@ -98,6 +98,8 @@ class Core:
         self.n = len(record.members)
         self.f = liars(self.n, record.trust)
         self.q = self.membership.quorum
+        self.window = window(record)
+        """The number of entries between the water marks."""
         # members send their network reports like client requests
         self.client_keys = frozenset(
             [client.key for client in record.clients] + [m.identity for m in record.members]
@@ -241,9 +243,9 @@ class Core:
 
         Without the state it cannot recognise repeated requests.
         """
-        may_sign = self.active and self.mute is None
-        has_state = self.transfer is None and not self.stateless
-        return may_sign and has_state and self.primary == self.me
+        if not self.active or self.primary != self.me:
+            return False
+        return self.mute is None and self.transfer is None and not self.stateless
 
     @property
     def state(self) -> StateTree:
@@ -274,11 +276,6 @@ class Core:
         final.
         """
         return max(self.low + self.window, self.view_start + IN_FLIGHT_MAX)
-
-    @property
-    def window(self) -> int:
-        """The number of entries between the water marks."""
-        return window(self.record)
 
     @property
     def stable_point(self) -> Point | None:

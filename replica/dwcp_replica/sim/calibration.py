@@ -15,7 +15,6 @@ from typing import Final
 
 from dwcp.wire.records import Protocol
 from dwcp_replica.core.modes.predict import Costs, Matrix, ranking
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.latency import REGIONS, wide_area
 from dwcp_replica.sim.run import Simulation
 from dwcp_replica.sim.scenario import Scenario, derive
@@ -105,8 +104,7 @@ def simulated_ms(
         )
     (asking,) = simulation.clients
     asking.release()
-    with hashes_remembered():
-        finished = simulation.world.run(10 * TIMEOUT_MS, lambda: asking.done)
+    finished = simulation.world.run(10 * TIMEOUT_MS, lambda: asking.done)
     assert finished, f"{asking.waiting} operations have no answer"
     assert simulation.hosts[0].core.standing().primary == 0, "another leads"
     return median((call.returned_ms or 0) - call.invoked_ms for call in asking.calls[1:])

@@ -17,7 +17,6 @@ from dwcp.outcomes import Answered
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.quorum import faults
 from dwcp_replica.sim.client import Call
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.run import Simulation
 from dwcp_replica.sim.scenario import derive
 from dwcp_replica.sim.world import Link, Machine
@@ -129,8 +128,7 @@ def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list
             simulation.world.links[source, target] = Link(delay_ms, delay_ms)
     (asking,) = simulation.clients
     asking.release()
-    with hashes_remembered():
-        finished = simulation.world.run(600_000, lambda: asking.done)
+    finished = simulation.world.run(600_000, lambda: asking.done)
     assert finished, f"n={n}: {asking.waiting} operations have no answer"
     assert simulation.checker.views == 1, f"n={n}: the view changed"
     return asking.calls[1:]  # the first operation also waits for the session to open

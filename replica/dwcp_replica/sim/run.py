@@ -21,7 +21,6 @@ from dwcp_replica.sim.admin import Admin
 from dwcp_replica.sim.checks import Checker, Violation
 from dwcp_replica.sim.client import Call, SimClient
 from dwcp_replica.sim.crypto import KeyRing
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.host import Host
 from dwcp_replica.sim.liar import Context, Liar
 from dwcp_replica.sim.reads import MemberReads
@@ -101,7 +100,7 @@ class Simulation:
 
     def run(self) -> Report:
         """Simulate the faults, end them, and check all guarantees."""
-        with hashes_remembered(), limits.scaled(self.scenario.seed):
+        with limits.scaled(self.scenario.seed):
             return self._run()
 
     def _run(self) -> Report:

@@ -21,7 +21,6 @@ from dwcp_replica.core.effects import Alarm, Received
 from dwcp_replica.sim import turns
 from dwcp_replica.sim.engines import Together
 from dwcp_replica.sim.explore import Bound, Explored, SearchCluster, delayed, everything
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.stage import Stage
 from dwcp_replica.sim.turns import BODIES
 
@@ -348,7 +347,6 @@ def explore(
     """Search a scene up to its limits, or up to the given ones."""
     scene = SCENES[name]
     bound = bound or (scene.long if at_length else scene.short)
-    with hashes_remembered():
-        cluster = scene.begin()
-        cluster.name = name
-        return (everything if scene.how == "everything" else delayed)(cluster, bound, stop)
+    cluster = scene.begin()
+    cluster.name = name
+    return (everything if scene.how == "everything" else delayed)(cluster, bound, stop)

@@ -11,7 +11,6 @@ import pytest
 
 from dwcp.wire.records import Protocol
 from dwcp_replica.core.modes.predict import Costs, predict
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.latency import wide_area
 from dwcp_replica.sim.leader_placement import Anywhere, Deceived, Placing
 from dwcp_replica.sim.scenario import derive
@@ -43,13 +42,12 @@ def test_the_lead_goes_to_where_operations_take_least(
 ) -> None:
     """Latency matches the prediction before and after the hand-over, which is a short pause."""
     sim = Placing(protocol, sites, client=CLIENT, operations=60, think_ms=1000, wait_ms=15_000)
-    with hashes_remembered():
-        sim.world.run(45_000, lambda: False)
-        assert [move[0] for move in sim.moves] == way[:-1]
-        assert sim.primary() == way[-1]
-        first_ms, last_ms = sim.moves[0][2], sim.moves[-1][2]
-        sim.stop_placing()
-        sim.end_well()
+    sim.world.run(45_000, lambda: False)
+    assert [move[0] for move in sim.moves] == way[:-1]
+    assert sim.primary() == way[-1]
+    first_ms, last_ms = sim.moves[0][2], sim.moves[-1][2]
+    sim.stop_placing()
+    sim.end_well()
     calls = [call for call in sim.clients[0].calls[1:] if call.returned_ms is not None]
     took = [
         (c.invoked_ms, c.returned_ms, c.returned_ms - c.invoked_ms) for c in calls if c.returned_ms
@@ -80,8 +78,7 @@ def test_who_deceives_everybody_draws_the_lead_ever_more_seldom() -> None:
         idle=frozenset({1}),
         wait_ms=wait_ms,
     )
-    with hashes_remembered():
-        sim.world.run(minutes * 60_000, lambda: False)
+    sim.world.run(minutes * 60_000, lambda: False)
     view = sim.hosts[0].core.standing().view
     turns = sum(sim.genesis.primary(led) == 1 for led in range(1, view + 1))
     print(f"{minutes} minutes: {turns} turns of the liar in {view} views, {len(sim.moves)} moves")

@@ -9,7 +9,6 @@ import pytest
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import ModePolicy
 from dwcp_replica.core.modes.decide import Mode
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.mode_simulation import LIES, ModeSimulation, scenario
 
 JOURNEY = ((1, Mode.DATACENTER), (25, Mode.HYBRID), (120, Mode.INTERNET), (1, Mode.DATACENTER))
@@ -33,16 +32,15 @@ def test_modes_settle_under_load_whatever_f_reporters_say(n: int, seed: int) -> 
     simulation = ModeSimulation(
         scenario(seed, n, operations, think_ms=180_000 // operations), 1, lies
     )
-    with hashes_remembered():
-        for turn, (rtt_ms, mode) in enumerate(JOURNEY, 1):
-            simulation.move(rtt_ms)
-            assert simulation.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
-            assert {host.store.modes.state.switches for host in simulation.hosts} == {turn}
-            last = simulation.hosts[0].store.modes.state.last
-            assert last is not None
-            assert (last.after, last.network.rtt_us) == (mode, rtt_ms * 1000)
-        simulation.stop_measuring()
-        report = simulation.end_well()
+    for turn, (rtt_ms, mode) in enumerate(JOURNEY, 1):
+        simulation.move(rtt_ms)
+        assert simulation.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
+        assert {host.store.modes.state.switches for host in simulation.hosts} == {turn}
+        last = simulation.hosts[0].store.modes.state.last
+        assert last is not None
+        assert (last.after, last.network.rtt_us) == (mode, rtt_ms * 1000)
+    simulation.stop_measuring()
+    report = simulation.end_well()
     assert report.epochs == 4, "Raft, and PBFT, and Raft again"
     assert report.operations == operations
     print(f"{n} members, lies {sorted(lies.values())}: {report.virtual_ms / 1000:.0f} s")
@@ -66,11 +64,10 @@ def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, roun
         lies_of(n, threshold_ms),
         noise=0.2,
     )
-    with hashes_remembered():
-        simulation.world.run(rounds * policy.measure_ms, lambda: False)
-        switches = {host.store.modes.state.switches for host in simulation.hosts}
-        simulation.stop_measuring()
-        simulation.end_well()
+    simulation.world.run(rounds * policy.measure_ms, lambda: False)
+    switches = {host.store.modes.state.switches for host in simulation.hosts}
+    simulation.stop_measuring()
+    simulation.end_well()
     # a cluster starts in Internet mode, and may cross the threshold once
     allowed = ({0}, {1}) if threshold_ms == 50 else ({1}, {2})
     assert switches in allowed, f"{switches} switches in {rounds} rounds"

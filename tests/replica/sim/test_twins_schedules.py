@@ -15,7 +15,6 @@ import pytest
 
 from dwcp.wire.signing import Signer
 from dwcp_replica.sim.bug_hunt import Setting
-from dwcp_replica.sim.hash_cache import hashes_remembered
 from dwcp_replica.sim.liar import Liar
 from dwcp_replica.sim.registry import TWINS
 from dwcp_replica.sim.run import Simulation
@@ -79,8 +78,7 @@ def test_independent_schedules_of_twins(conformance: Path) -> None:
         liars = dict.fromkeys(range(case["twins"]), TWINS)
         setting = Setting(case["nodes"], 30, 10, liars, (), Link(1, 10))
         simulation = Scheduled(setting.scenario(number + 1), case)
-        with hashes_remembered():
-            simulation.live_through()
+        simulation.live_through()
         convicted += any(host.core.standing().evidence for host in simulation.hosts if host.honest)
         moved += simulation.checker.views > 1
     print(f"bft_twins: {len(cases)} schedules, {moved} with view changes, {convicted} convicted 0")

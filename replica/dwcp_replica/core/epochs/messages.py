@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any, Final
 
 from dwcp.wire.epochs import (
@@ -41,27 +42,6 @@ from dwcp.wire.peer import (
 from dwcp.wire.state import FetchCheckpoint, StableCheckpoint
 from dwcp.wire.switch import AdminSwitch, ClientsOrder, SettingsOrder, SwitchRequest
 
-
-def _field(message: Any) -> int:
-    epoch: int = message.epoch
-    return epoch
-
-
-def _header(message: Any) -> int:
-    epoch: int = message.header.epoch
-    return epoch
-
-
-def _entry(message: Any) -> int:
-    epoch: int = message.entry.header.epoch
-    return epoch
-
-
-def _first(message: Any) -> int:
-    epoch: int = message.first.epoch
-    return epoch
-
-
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(
         (
@@ -87,14 +67,14 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
             Vote,
             Transfer,
         ),
-        _field,
+        attrgetter("epoch"),
     ),
-    **dict.fromkeys((Prepare, Commit, CheckpointVote), _header),
-    **dict.fromkeys((PrePrepare, SwitchProof), _entry),
-    **dict.fromkeys((Equivocation, DoubleVote, Fork), _first),
-    NewView: lambda message: int(message.election.epoch),
-    StableCheckpoint: lambda message: int(message.certificate.header.epoch),
-    Entries: lambda message: int(message.certificate.header.epoch),
+    **dict.fromkeys((Prepare, Commit, CheckpointVote), attrgetter("header.epoch")),
+    **dict.fromkeys((PrePrepare, SwitchProof), attrgetter("entry.header.epoch")),
+    **dict.fromkeys((Equivocation, DoubleVote, Fork), attrgetter("first.epoch")),
+    NewView: attrgetter("election.epoch"),
+    StableCheckpoint: attrgetter("certificate.header.epoch"),
+    Entries: attrgetter("certificate.header.epoch"),
     SlotValue: lambda message: int(message.record.epoch) - 1,
     Panics: lambda message: int(message.panics[0].epoch) if message.panics else -1,
 }

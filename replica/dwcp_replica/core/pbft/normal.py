@@ -23,7 +23,12 @@ from dwcp_replica.core.state import (
 
 def propose(core: Core) -> None:
     """As the primary, append entries for waiting requests, or to advance time, within limits."""
-    while core.leads and core.log.last - core.final < IN_FLIGHT_MAX and core.log.last < core.high:
+    while (
+        proposals.may_have_batch(core)
+        and core.leads
+        and core.log.last - core.final < IN_FLIGHT_MAX
+        and core.log.last < core.high
+    ):
         batch = proposals.next_batch(core)
         if batch is None:
             return

@@ -96,6 +96,8 @@ def slot_at(core: Core, index: int) -> Slot | None:
 
 def hash_at(core: Core, index: int) -> bytes | None:
     """The hash of the entry at `index`, from the collected entries or from the log."""
+    if core.raft.staged is None:
+        return core.log.hash_at(index)
     slot = slot_at(core, index)
     if slot is not None:
         return slot.hash
@@ -240,8 +242,10 @@ def install(core: Core, term: int, below: Point, first: Slot) -> str | None:
 
 def join(core: Core, term: int) -> None:
     """Take part in a term if catch-up has already fetched its first entry."""
+    if core.active:
+        return
     election, start = role.start_of_term(core, term) or (None, None)
-    if core.active or election is None or start is None or core.primary == core.me:
+    if election is None or start is None or core.primary == core.me:
         return
     base = core.log.base
     if core.log.tip.term != term:

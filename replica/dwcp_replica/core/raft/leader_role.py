@@ -19,6 +19,8 @@ The leader and its followers write an entry to their disks at the same time (`ma
 
 from __future__ import annotations
 
+import math
+from operator import attrgetter
 from typing import Final
 
 from dwcp.wire.peer import (
@@ -50,6 +52,7 @@ UNCERTIFIED_MAX: Final = 1
 """The number of entries that may wait for a quorum of acks at the same time."""
 CAUTIOUS_MS: Final = 10_000
 """After a quorum of cert-acks was late, every follower gets every CC for this time."""
+_NEXT: Final = attrgetter("next")
 
 
 def begin(core: Core) -> None:
@@ -83,10 +86,11 @@ def set_learners(core: Core, numbers: frozenset[int]) -> None:
 def propose(core: Core) -> None:
     """Append entries while there are requests, or time must advance, within the limits."""
     while (
-        role.leads(core)
+        core.log.last - core.prepared < UNCERTIFIED_MAX
+        and proposals.may_have_batch(core)
+        and role.leads(core)
         and core.raft.transfer_to is None
         and not core.sealed
-        and core.log.last - core.prepared < UNCERTIFIED_MAX
         and core.log.last - core.final < IN_FLIGHT_MAX
         and core.log.last < core.high
     ):
@@ -171,17 +175,16 @@ def heard(core: Core, sender: int, message: Prepare | Commit) -> None:
 
 def flush(core: Core) -> None:
     """Send each follower what is new for it."""
-    if not role.leads(core):
-        return
-    raft, last = core.raft, core.log.last
-    if not raft.news and all(progress.next > last for progress in raft.progress.values()):
+    raft = core.raft
+    is_sent = min(map(_NEXT, raft.progress.values()), default=math.inf) > core.log.last
+    if (is_sent and not raft.news) or not role.leads(core):
         return
     newest = {certificate.kind: certificate for certificate in raft.news}
     raft.news.clear()
     shared: dict[tuple[int, int], Append] = {}
     early = may_send_early(core)
     for member, progress in raft.progress.items():
-        news = tuple(one for one in newest.values() if concerns(core, member, one))
+        news = tuple([one for one in newest.values() if concerns(core, member, one)])
         message = append_for(core, progress, news, shared)
         if message is not None:
             core.send(member, message, early=early)
@@ -208,7 +211,7 @@ def concerns(core: Core, member: int, certificate: Certificate) -> bool:
     if certificate.kind != "prepare" or core.membership.decides("prepare"):
         return True
     cautious = core.now_ms < core.raft.cautious_until_ms
-    return cautious or any(vote.member == member for vote in certificate.votes)
+    return cautious or member in [vote.member for vote in certificate.votes]
 
 
 def append_for(
@@ -267,6 +270,8 @@ def keep_above_base(core: Core, progress: Progress) -> None:
 def entries_for(core: Core, progress: Progress) -> list[Entry]:
     """The next entries for a follower, as many as its flow control and the size limit allow."""
     found: list[Entry] = []
+    if progress.next > core.log.last:
+        return found
     size = 0
     upto = min(progress.upto, progress.next - 1 + ENTRIES_MAX, core.log.last)
     for slot in core.log.slots(progress.next - 1, upto):
@@ -295,6 +300,8 @@ def elections_for(core: Core, progress: Progress, entries: list[Entry]) -> tuple
         if entry.header.term != below:
             terms.add(entry.header.term)
         below = entry.header.term
+    if not terms:
+        return ()
     found = [
         election
         for election, start in core.elections.values()

@@ -45,7 +45,7 @@ def rearm(core: Core) -> None:
 
 def leads(core: Core) -> bool:
     """True if this replica leads the current term and may propose entries."""
-    return core.leads and core.raft.leading == core.view
+    return core.raft.leading == core.view and core.leads
 
 
 def step_into(core: Core, term: int) -> None:
