@@ -86,24 +86,30 @@ def state_digest(root_hash: bytes) -> bytes:
     return digest("state", root_hash)
 
 
-def path_of(key: bytes, halves: dict[bytes, bytes] | None = None) -> bytes:
-    """The path of a record: 32 bytes.
+def path_of(key: bytes) -> bytes:
+    """The path of a record, see `paths_of`."""
+    return paths_of((key,))[0]
 
-    It is the SHA-256 of the key, except for events. Up to eight consecutive events have the same
-    first half of their paths, so they are in the same leaf. This saves work, because events are
-    added and deleted in order. Eight of them always fit into one leaf. `halves` caches these first
-    halves between calls.
+
+def paths_of(keys: Iterable[bytes]) -> list[bytes]:
+    """The paths of records: 32 bytes each.
+
+    A path is the SHA-256 of the key, except for events. Up to eight consecutive events have the
+    same first half of their paths, so they are in the same leaf. This saves work, because events
+    are added and deleted in order. Eight of them always fit into one leaf.
     """
-    if key[:1] != EVENT_KIND or len(key) != EVENT_KEY_BYTES:
-        return sha256(key).digest()
-    is_first = key.endswith(b"\0\0\0\0")  # of its revision
-    together = key[:8] + _RUN_OF[key[8]] if is_first else key[:12] + _RUN_OF[key[12]]
-    half = None if halves is None else halves.get(together)
-    if half is None:
-        half = sha256(together).digest()[:16]
-        if halves is not None:
-            halves[together] = half
-    return half + sha256(key).digest()[16:]
+    paths: list[bytes] = []
+    run = half = b""
+    for key in keys:
+        path = sha256(key).digest()
+        if len(key) == EVENT_KEY_BYTES and key[:1] == EVENT_KIND:
+            is_first = key[9:] == b"\0\0\0\0"  # of its revision
+            together = key[:8] + _RUN_OF[key[8]] if is_first else key[:12] + _RUN_OF[key[12]]
+            if together != run:
+                run, half = together, sha256(together).digest()[:16]
+            path = half + path[16:]
+        paths.append(path)
+    return paths
 
 
 def value_hash(value: bytes) -> bytes:
@@ -124,9 +130,3 @@ def is_below(path: bytes, place: bytes) -> bool:
 def child_place(place: bytes, nibble: int) -> bytes:
     """The place of a node's child."""
     return place + DIGITS[nibble : nibble + 1]
-
-
-def nibble_at(path: bytes, depth: int) -> int:
-    """The child of a node at this depth to which a path leads."""
-    byte = path[depth >> 1]
-    return byte & 15 if depth & 1 else byte >> 4

@@ -149,7 +149,8 @@ class LmdbRecords:
         held = self._held.values
         if key in held:
             return held[key]
-        return _got(self._read, key, self.records_db)
+        value: bytes | None = self._read.get(key, None, self.records_db)
+        return value
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
@@ -212,7 +213,7 @@ class LmdbRecords:
 
     def digest(self) -> bytes:
         """See store.records.Records."""
-        self._take_in(self._undigested)
+        self._take_in(self._undigested, {})
         return self._trie.root()
 
     def _digest_some(self) -> None:
@@ -221,20 +222,19 @@ class LmdbRecords:
         This is useful only for records that will hardly change again before the checkpoint: events,
         and keys if there are so many that few can have been written twice.
         """
-        events = {k: v for k, v in self._undigested.items() if k.startswith(EVENT_KIND)}
-        are_many = len(self._undigested) - len(events) >= self._digest_every
-        self._take_in(self._undigested if are_many else events)
+        left, kind = self._undigested, EVENT_KIND[0]
+        keys = {key: value for key, value in left.items() if key[0] != kind}
+        if len(keys) >= self._digest_every:
+            keys = {}
+        for key in keys:
+            del left[key]
+        self._take_in(left, keys)
 
-    def _take_in(self, changes: dict[bytes, bytes | None]) -> None:
+    def _take_in(self, changes: dict[bytes, bytes | None], left: dict[bytes, bytes | None]) -> None:
         self._changed.update(changes)
         self._trie.update(changes)
-        left = self._undigested.items()
-        self._undigested = (
-            {}
-            if changes is self._undigested
-            else {key: value for key, value in left if key not in changes}
-        )
-        self._digest_at = len(self._undigested) + self._digest_every
+        self._undigested = left
+        self._digest_at = len(left) + self._digest_every
 
     def node(self, place: bytes) -> bytes | None:
         """See store.records.StateRecords."""
@@ -242,7 +242,8 @@ class LmdbRecords:
 
     def stored_node(self, place: bytes) -> bytes | None:
         """A node as of the last commit, or None."""
-        return _got(self._read, _place(place), self.nodes_db)
+        node: bytes | None = self._read.get(_place(place), None, self.nodes_db)
+        return node
 
     # --- commits ---------------------------------------------------------------------------------
 
@@ -368,9 +369,9 @@ class LmdbRecords:
             _Layer(-1, self._undigested, {}),
         ]
         later = [layer for layer in later if layer.records or layer.nodes]
-        gone = written.records.keys() - {key for layer in later for key in layer.records}
+        gone = written.records.keys() - set().union(*(layer.records for layer in later))
         self._held.drop(gone)
-        for place in written.nodes.keys() - {p for layer in later for p in layer.nodes}:
+        for place in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
             del self._nodes.held[place]
 
     def _grow(self) -> None:

@@ -27,23 +27,23 @@ class LmdbWriter:
         self.upto = upto
         """The checkpoint from which a restart continues after this write."""
         self._write = env.begin(write=True)
-        self._left: list[tuple[Any, list[tuple[bytes, bytes]]]] = []
+        self._left: list[tuple[Any, list[bytes], Mapping[bytes, Any]]] = []
         for db, found in changes.items():
             for key in [key for key, value in found.items() if value is None]:
                 self._write.delete(key, db=db)
-            kept = [(key, value) for key, value in found.items() if value is not None]
+            kept = [key for key, value in found.items() if value is not None]
             kept.sort(reverse=True)  # the records are taken from the end of the list
-            self._left.append((db, kept))
+            self._left.append((db, kept, found))
         self._step_min = sum(map(len, changes.values())) // STEPS_MAX + 1
 
     def some(self, most: int) -> bool:
         """Write this many records, or more if the write is large. True once it is committed."""
         most = max(most, self._step_min)
         while self._left and most > 0:
-            db, kept = self._left[-1]
+            db, kept, found = self._left[-1]
             part = kept[: -most - 1 : -1]
             with self._write.cursor(db=db) as cursor:
-                cursor.putmulti(part)
+                cursor.putmulti(zip(part, map(found.__getitem__, part), strict=True))
             del kept[len(kept) - len(part) :]
             most -= len(part)
             if not kept:

@@ -55,6 +55,8 @@ class AccessTable:
 
     def __init__(self, records: UndoRecords, keys_of: Callable[[int], tuple[bytes, ...]]) -> None:
         self._records = records
+        self._latest: tuple[bytes, Access | None] | None = None
+        """The entry that was read last. All operations of an envelope need the same one."""
         self._keys_of = keys_of
         self.clients: frozenset[bytes] | None = None
         """The public keys of the current epoch's clients. None: permissions are not checked."""
@@ -68,11 +70,14 @@ class AccessTable:
         return self._entry(client) if self.knows(client) else NOTHING
 
     def _entry(self, client: bytes) -> Access | None:
-        data = self._records.get(ACCESS + client)
-        return None if data is None else _decode(data)
+        if self._latest is None or self._latest[0] != client:
+            data = self._records.get(ACCESS + client)
+            self._latest = (client, None if data is None else _decode(data))
+        return self._latest[1]
 
     def set(self, request: AccessSetRequest) -> AccessSetResponse:
         """Change a client's entry."""
+        self._latest = None
         if request.access is None:
             self._records.remove(ACCESS + request.client)
         else:

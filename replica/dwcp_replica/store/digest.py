@@ -23,12 +23,9 @@ core/trie.py defines the bytes of a node and their hash.
 from __future__ import annotations
 
 import struct
-from binascii import hexlify
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
-from itertools import starmap
-from operator import itemgetter
 from typing import Final, Protocol
 
 from dwcp_replica.core.trie import (
@@ -37,15 +34,15 @@ from dwcp_replica.core.trie import (
     EMPTY,
     FANOUT,
     INNER,
+    KEY_BYTES_MAX,
     LEAF,
     LEAF_RECORDS_MAX,
     REF_BYTES,
     child_place,
     entries_of,
     is_leaf,
-    nibble_at,
     node_hash,
-    path_of,
+    paths_of,
     state_digest,
 )
 
@@ -66,8 +63,6 @@ class Nodes(Protocol):
         ...
 
 
-_Change = tuple[bytes, bytes, bytes | None]
-"""A record's path in hexadecimal and in bytes, and its entry in a leaf or None to remove it."""
 _Ref = tuple[bytes, int]
 """An inner node's entry for a child: the child's hash, and the number of records below it."""
 
@@ -75,7 +70,13 @@ _NO_REF: Final[_Ref] = (ABSENT, 0)
 _REF: Final = struct.Struct(">32sQ")
 _HASHES: Final = struct.Struct(">x" + "32s8x" * FANOUT)
 _COUNTS: Final = struct.Struct(">x" + "32xQ" * FANOUT)
-_REF_AT: Final = {digit: 1 + nibble * REF_BYTES for nibble, digit in enumerate(DIGITS)}
+_CHILDLESS: Final = INNER + _REF.pack(*_NO_REF) * FANOUT
+_DIGIT: Final = tuple(bytes((digit,)) for digit in DIGITS)
+_SIZES: Final = tuple(size.to_bytes(2, "big") for size in range(KEY_BYTES_MAX + 1))
+_LAST_OF_LOW: Final = tuple(bytes((byte,)) + b"\xff" * 65 for byte in range(256))
+_LAST_OF_HIGH: Final = tuple(_LAST_OF_LOW[byte | 15] for byte in range(256))
+"""By a byte of a path: an ending that sorts after all entries with the same low or high digit."""
+_PATH_BYTES: Final = 32
 _HASHED_BYTES: Final = 64
 """The first part of a leaf's entry: path and value hash. The leaf's hash covers only this part."""
 
@@ -92,16 +93,15 @@ class Trie:
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Apply changed records. None removes a key."""
-        halves: dict[bytes, bytes] = {}
-        listed: list[_Change] = []
-        for key, value in changes.items():
-            path = path_of(key, halves)
-            listed.append(
-                (hexlify(path), path, None if value is None else _entry(path, key, value))
-            )
-        if listed:
-            listed.sort(key=itemgetter(0))
-            self._update(b"", listed)
+        if not changes:
+            return
+        paths = paths_of(changes)
+        listed = [
+            path if value is None else path + sha256(value).digest() + _SIZES[len(key)] + key
+            for path, (key, value) in zip(paths, changes.items(), strict=True)
+        ]
+        listed.sort()
+        self._update(b"", listed)
 
     def root_hash(self) -> bytes:
         """The hash of the root node: 32 bytes."""
@@ -111,53 +111,40 @@ class Trie:
         """The digest of all records: 32 bytes."""
         return state_digest(self.root_hash())
 
-    def _update(self, place: bytes, changes: Sequence[_Change]) -> _Ref:
+    def _update(self, place: bytes, changes: list[bytes]) -> _Ref:
         """Apply changes below a place. Returns the entry for the parent node.
 
-        The changes must be sorted by path.
+        A change is a record's entry in a leaf, or only its path if the record is removed. Entries
+        begin with their path. The changes must be sorted.
         """
         node = self._nodes.get(place)
         if node is None or is_leaf(node):
             return self._update_leaf(place, node, changes)
-        inner, depth, start = bytearray(node), len(place), 0
-        while start < len(changes):
-            child = changes[start][0][: depth + 1]
-            end = bisect_left(changes, (child + b"g",), start + 1)  # "g" follows all digits
-            _REF.pack_into(inner, _REF_AT[child[depth]], *self._update(child, changes[start:end]))
-            start = end
+        inner = _with_children(node, place, changes, self._update)
         counts = _COUNTS.unpack(inner)
-        if sum(counts) > LEAF_RECORDS_MAX:
-            return self._put_inner(place, bytes(inner)), sum(counts)
+        if (count := sum(counts)) > LEAF_RECORDS_MAX:
+            return self._put_inner(place, inner), count
         return self._put_leaf(place, self._gather(place, counts))
 
-    def _update_leaf(self, place: bytes, leaf: bytes | None, changes: Sequence[_Change]) -> _Ref:
-        if leaf is None:  # the changes are sorted already
-            fresh = [entry for _, _, entry in changes if entry is not None]
-            return self._put(place, fresh) if fresh or not place else _NO_REF
-        entries = _entries(leaf)
-        for _, path, entry in changes:
-            if entry is None:
-                entries.pop(path, None)
+    def _update_leaf(self, place: bytes, leaf: bytes | None, changes: list[bytes]) -> _Ref:
+        entries = {} if leaf is None else _entries(leaf)
+        for change in changes:
+            if len(change) == _PATH_BYTES:
+                entries.pop(change, None)
             else:
-                entries[path] = entry
-        if not entries and place:
+                entries[change[:_PATH_BYTES]] = change
+        if entries or not place:
+            return self._put(place, sorted(entries.values()))
+        if leaf is not None:
             self._nodes.remove(place)
-            return _NO_REF
-        # Entries begin with their path, so this sorts by path.
-        return self._put(place, sorted(entries.values()))
+        return _NO_REF
 
     def _put(self, place: bytes, entries: list[bytes]) -> _Ref:
         """Store sorted entries below a place, as a leaf or as a node with children."""
         if len(entries) <= LEAF_RECORDS_MAX:
             return self._put_leaf(place, entries)
-        parts: list[list[bytes]] = [[] for _ in range(FANOUT)]
-        for entry in entries:
-            parts[nibble_at(entry, len(place))].append(entry)
-        refs = (
-            self._put(child_place(place, nibble), part) if part else _NO_REF
-            for nibble, part in enumerate(parts)
-        )
-        return self._put_inner(place, INNER + b"".join(starmap(_REF.pack, refs))), len(entries)
+        inner = _with_children(_CHILDLESS, place, entries, self._put)
+        return self._put_inner(place, inner), len(entries)
 
     def _gather(self, place: bytes, counts: Sequence[int]) -> list[bytes]:
         """Remove small children and return their entries, which now fit into a single leaf."""
@@ -182,9 +169,22 @@ class Trie:
         return sha256(INNER + b"".join(_HASHES.unpack(inner))).digest()
 
 
-def _entry(path: bytes, key: bytes, value: bytes) -> bytes:
-    """Encode a record's entry in a leaf. core/trie.py describes the format."""
-    return b"".join((path, sha256(value).digest(), len(key).to_bytes(2, "big"), key))
+def _with_children(
+    inner: bytes, place: bytes, entries: list[bytes], put: Callable[[bytes, list[bytes]], _Ref]
+) -> bytes:
+    """Pass sorted entries to `put`, child by child. Returns the inner node with the results."""
+    changed, start, count = bytearray(inner), 0, len(entries)
+    at, is_low = divmod(len(place), 2)
+    last_of = _LAST_OF_LOW if is_low else _LAST_OF_HIGH
+    while start < count:
+        first = entries[start]
+        byte = first[at]
+        nibble = byte & 15 if is_low else byte >> 4
+        end = bisect_left(entries, first[:at] + last_of[byte], start + 1)
+        ref = put(place + _DIGIT[nibble], entries[start:end])
+        _REF.pack_into(changed, 1 + nibble * REF_BYTES, *ref)
+        start = end
+    return bytes(changed)
 
 
 def _entries(leaf: bytes) -> dict[bytes, bytes]:

@@ -15,7 +15,6 @@ from dwcp.wire.operations import MAX_KEY_BYTES, Operation, PutRequest
 from dwcp_replica.store.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
-    EVENT,
     LIVE,
     Event,
     KeyHead,
@@ -32,8 +31,6 @@ VERSION_OVERHEAD_BYTES: Final = 64
 """The size of a version besides key and value, for the quota and for the size of answers."""
 
 _DELETED: Final = False
-_FIRST: Final = bytes(4)
-"""The position of an event that is the only one of its revision."""
 _decode_live = decoder(Live)
 _decode_event = decoder(Event)
 
@@ -56,13 +53,16 @@ def put_run(
     """
     get, written = records.get, dict[bytes, bytes]()
     revision, history, done = head.revision, head.history, []
+    left_bytes = free_bytes
     for put in operations:
         if type(put) is not PutRequest or put.lease or put.prev_kv:
             break
         key, value = put.key, put.value
-        if put.ignore_value or put.ignore_lease or not 0 < len(key) <= MAX_KEY_BYTES:
+        size_bytes = len(key) + len(value) + VERSION_OVERHEAD_BYTES
+        if put.ignore_value or put.ignore_lease or size_bytes > left_bytes:
             break
-        free_bytes -= len(key) + len(value) + VERSION_OVERHEAD_BYTES
+        if not 0 < len(key) <= MAX_KEY_BYTES:
+            break
         live_key = LIVE + key
         data = written.get(live_key) or get(live_key)
         revision += 1
@@ -70,27 +70,28 @@ def put_run(
         if data is not None:
             live = _decode_live(data)
             before, tip = live.now, live.tip
-            if before.lease or free_bytes < 0:
+            if before.lease:
                 break
             now = (before.create_revision, revision, before.version + 1, value, 0)
             earlier = tip.place
             jump, further = jumps(tip, written, get)
             place = (revision, 0, earlier[2] + 1)
             event = (key, _DELETED, before, earlier, jump, history)
-        elif free_bytes < 0 or get(DEAD + key) is not None:
+        elif get(DEAD + key) is not None:
             break
         else:
             now = (revision, revision, 1, value, 0)
             place, jump, further = (revision, 0, 0), None, None
             event = (key, _DELETED, None, None, None, history)
             index.added(live_key)
-        written[EVENT + revision.to_bytes(8, "big") + _FIRST] = encode(event)
+        written[event_key(revision, 0)] = encode(event)
         written[live_key] = encode((now, (place, jump, further)))
         history = sha256(history + encode((key, now))).digest()
-        head.stored_bytes += len(key) + len(value) + VERSION_OVERHEAD_BYTES
+        left_bytes -= size_bytes
         done.append(key)
     if done:
         head.revision, head.history = head.revision + len(done), history
+        head.stored_bytes += free_bytes - left_bytes
         records.update(written)
         index.keep()
     return done
@@ -108,6 +109,6 @@ def jumps(
     near, far = tip.jump, tip.further
     if near is None or far is None or tip.place[2] - near[2] != near[2] - far[2]:
         return tip.place, near
-    key = event_key(*far[:2])
+    key = event_key(far[0], far[1])
     data = written.get(key) or get(key)
     return far, None if data is None else _decode_event(data).jump

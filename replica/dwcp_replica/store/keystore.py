@@ -167,7 +167,7 @@ class KeyStore:
         if result is None:
             result = self._execute(operation, answer_bytes_max)
             self.keys.end_revision()
-        if isinstance(operation, _SETTINGS_READS):
+        if type(operation) in _SETTINGS_READS:
             size_bytes = len(encode(result))
             self.keys.looked_at += size_bytes // _SETTINGS_BYTES_PER_KEY
             if size_bytes > answer_bytes_max:
@@ -180,16 +180,16 @@ class KeyStore:
         return result, answer_bytes(result)
 
     def _execute(self, operation: KeyOperation, answer_bytes_max: int) -> Result:
+        if isinstance(operation, RangeRequest):  # the usual ones first, because patterns are slow
+            return self.keys.range(operation, answer_bytes_max)
+        if isinstance(operation, TxnRequest):
+            return self._transactions.execute(operation, answer_bytes_max)
         match operation:
             case PutRequest():
                 failure = self.keys.check_put(operation)
                 return failure or self.keys.put(operation, answer_bytes_max)
-            case RangeRequest():
-                return self.keys.range(operation, answer_bytes_max)
             case DeleteRangeRequest():
                 return self.keys.delete_range(operation, answer_bytes_max)
-            case TxnRequest():
-                return self._transactions.execute(operation, answer_bytes_max)
             case CompactionRequest():
                 return self.keys.compact(operation)
             case HashKVRequest():

@@ -26,7 +26,9 @@ like the numbers.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -147,9 +149,8 @@ def unsigned(data: bytes) -> int:
     return int.from_bytes(data, "big") - 2**63
 
 
-def event_key(revision: int, sub: int = 0) -> bytes:
-    """The record key of an event."""
-    return EVENT + revision.to_bytes(8, "big") + sub.to_bytes(4, "big")
+event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
+"""The record key of an event, from its revision and its position in it."""
 
 
 def event_place(key: bytes) -> tuple[int, int]:

@@ -225,6 +225,8 @@ class Mvcc:
         """Read keys at the newest revision or at an older one."""
         if (failure := self.check_range(request)) is not None:
             return failure
+        if not (request.range_end or request.revision > 0 or _is_filtered(request)):
+            return self._get(request, answer_bytes_max)
         kvs, count = self._fetch(request)
         if kvs is None:
             return failures.too_large(answer_bytes_max)
@@ -290,9 +292,13 @@ class Mvcc:
 
     def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
         """Return the current versions of the keys in [key, range_end)."""
-        for _, data in self._scan(*bounds(LIVE, key, range_end)):
+        if range_end:
+            for _, data in self._scan(*bounds(LIVE, key, range_end)):
+                self.looked_at += 1
+                yield _decode_live(data).now
+        elif (live := self.live(key)) is not None:
             self.looked_at += 1
-            yield _decode_live(data).now
+            yield live.now
 
     def check_put(self, request: PutRequest) -> Failure | None:
         """Check whether a put is possible in this state. The quota is checked elsewhere."""
@@ -351,7 +357,7 @@ class Mvcc:
         if not self.has_garbage:
             return 0
         compacted = self.head.compacted
-        low, high = event_key(*self.head.collected), event_key(compacted + 1)
+        low, high = event_key(*self.head.collected), event_key(compacted + 1, 0)
         found = list(islice(self._records.scan(low, high), events_max))
         self.head.collected = (compacted + 1, 0)
         if len(found) == events_max:
@@ -384,7 +390,7 @@ class Mvcc:
 
     def events(self, start: tuple[int, int], end: int) -> Iterator[tuple[tuple[int, int], Event]]:
         """Return the remaining events from a position on, up to (not including) revision `end`."""
-        for key, data in self._scan(event_key(*start), event_key(end)):
+        for key, data in self._scan(event_key(*start), event_key(end, 0)):
             yield event_place(key), _decode_event(data)
 
     def at(self, key: bytes, revision: int, sub: int = _LAST) -> Version | None:
@@ -476,6 +482,19 @@ class Mvcc:
                 event = self._event(event.earlier)
             else:
                 return event.previous
+
+    def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
+        """Read the newest version of one key, which needs no sorting and no limit."""
+        self.looked_at += 1
+        live = self.live(request.key)
+        if live is None or request.count_only:
+            return RangeResponse((), count=int(live is not None))
+        kv = shown(request.key, live.now)
+        if request.keys_only:
+            kv = structs.replace(kv, value=b"")
+        if stored_bytes(kv) > answer_bytes_max:
+            return failures.too_large(answer_bytes_max)
+        return RangeResponse((kv,), count=1)
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""

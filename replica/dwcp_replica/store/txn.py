@@ -85,8 +85,9 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     count = max(len(request.compare), len(request.success), len(request.failure))
     if count > operations_max:
         return failures.TOO_MANY_OPERATIONS
-    if not all(comparison.key for comparison in request.compare):
-        return failures.KEY_NOT_PROVIDED
+    for comparison in request.compare:
+        if not comparison.key:
+            return failures.KEY_NOT_PROVIDED
     for operation in (*request.success, *request.failure):
         if isinstance(operation, TxnRequest):
             failure = _check_counts(operation, operations_max - count)
@@ -198,7 +199,7 @@ class Transactions:
         if (failure := self._check(operations)) is not None:
             return failure
         self._left_bytes = answer_bytes_max
-        if all(isinstance(operation, RangeRequest) for operation in operations):
+        if set(map(type, operations)) <= {RangeRequest}:
             return self._run(taken)
         before = msgspec.structs.replace(self._keys.head)
         self._records.mark()
@@ -215,6 +216,8 @@ class Transactions:
     def _end_step(self) -> Failure | None:
         """Count a step's work. Returns a failure once the transaction has done too much."""
         looked_at = self._keys.looked_at
+        if looked_at == self._work_start:
+            return None
         self._step_max = max(self._step_max, looked_at - self._step_start)
         self._step_start = looked_at
         if looked_at - self._work_start - self._step_max > self._keys_max:
@@ -266,15 +269,13 @@ class Transactions:
 
     def _run_one(self, operation: TxnOperation) -> TxnResult | Failure:
         result: TxnResult | Failure
-        match operation:
-            case PutRequest():
-                result = self._keys.put(operation, self._left_bytes)
-            case RangeRequest():
-                result = self._keys.range(operation, self._left_bytes)
-            case DeleteRangeRequest():
-                result = self._keys.delete_range(operation, self._left_bytes)
-            case TxnRequest():
-                raise AssertionError("a nested transaction has its branch chosen")
+        if isinstance(operation, PutRequest):
+            result = self._keys.put(operation, self._left_bytes)
+        elif isinstance(operation, RangeRequest):
+            result = self._keys.range(operation, self._left_bytes)
+        else:
+            assert isinstance(operation, DeleteRangeRequest), "nested branches are chosen"
+            result = self._keys.delete_range(operation, self._left_bytes)
         self._left_bytes -= answer_bytes(result)
         return self._end_step() or result
 

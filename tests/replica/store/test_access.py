@@ -127,3 +127,10 @@ def test_reads_beside_the_log_ask_for_rights_too() -> None:
     _, others = store.read(BOB.public_key, (RangeRequest(b"b"),))
     assert b"permission denied" not in own
     assert b"permission denied" in others
+
+
+def test_a_change_counts_for_the_very_next_operation() -> None:
+    store, put = store_with(WRITER), PutRequest(b"a/k")
+    assert not isinstance(store.execute(put, 1000, USER)[0], Failure)
+    store.execute(AccessSetRequest(USER, READER), 1000)
+    assert isinstance(store.execute(put, 1000, USER)[0], Failure)

@@ -106,9 +106,9 @@ def test_events_that_follow_each_other_share_leaves() -> None:
     """Consecutive events change an eighth as many leaves, and never overfill a leaf."""
     nodes = MemoryNodes()
     tree = Trie(nodes)
-    tree.update({event_key(revision): b"e" for revision in range(1, 20_001)})
+    tree.update({event_key(revision, 0): b"e" for revision in range(1, 20_001)})
     held = dict(nodes.held)
-    tree.update({event_key(revision): b"f" for revision in range(10_000, 10_256)})
+    tree.update({event_key(revision, 0): b"f" for revision in range(10_000, 10_256)})
     changed = [place for place, node in nodes.held.items() if held[place] != node]
     assert sum(module.is_leaf(nodes.held[place]) for place in changed) <= 256 // 8 + 1
     tree.update({event_key(7, place): b"t" for place in range(1, 3000)})
