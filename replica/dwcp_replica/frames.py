@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from struct import pack
 from typing import Final
 
 from aiohttp import WSCloseCode, WSMsgType
@@ -26,6 +27,7 @@ HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
 PING_AFTER: Final = 2
 """The number of checks after which a silent connection is pinged."""
+_BINARY: Final = WSMsgType.BINARY.value  # members of an enum are slow to look up
 _WHOLE: Final = 0x80
 _MASKED: Final = 0x80
 _MASK_BYTES: Final = 4
@@ -49,24 +51,23 @@ def encode_frames(frames: Sequence[bytes], *, masked: bool) -> bytes:
     """
     parts: list[bytes] = []
     for frame in frames:
-        parts += (_header(WSMsgType.BINARY, len(frame), masked=masked), frame)
+        parts += (_header(_BINARY, len(frame), masked=masked), frame)
     return b"".join(parts)
 
 
-def _header(kind: WSMsgType, size: int, *, masked: bool) -> bytes:
+def _header(kind: int, size: int, *, masked: bool) -> bytes:
     first, bit = _WHOLE | kind, _MASKED if masked else 0
     mask = _NO_MASK if masked else b""
     if size < 126:
-        return bytes((first, bit | size)) + mask
+        return pack(">BB", first, bit | size) + mask
     if size < 65536:
-        return bytes((first, bit | 126)) + size.to_bytes(2, "big") + mask
-    return bytes((first, bit | 127)) + size.to_bytes(8, "big") + mask
+        return pack(">BBH", first, bit | 126, size) + mask
+    return pack(">BBQ", first, bit | 127, size) + mask
 
 
 def _unmasked(payload: bytes | bytearray, mask: bytes) -> bytes:
-    if mask != _NO_MASK:
-        payload = payload if isinstance(payload, bytearray) else bytearray(payload)
-        websocket_mask(mask, payload)
+    payload = payload if isinstance(payload, bytearray) else bytearray(payload)
+    websocket_mask(mask, payload)
     return bytes(payload)
 
 
@@ -110,8 +111,8 @@ class FrameReader:
         if len(data) < end:
             return None
         self._at = end
-        payload = data[start + _MASK_BYTES : end]
-        return first & 0x0F, _unmasked(payload, bytes(data[start : start + _MASK_BYTES]))
+        mask, payload = data[start : start + _MASK_BYTES], data[start + _MASK_BYTES : end]
+        return first & 0x0F, bytes(payload) if mask == _NO_MASK else _unmasked(payload, bytes(mask))
 
 
 class FrameSocket(asyncio.Protocol):
@@ -203,13 +204,13 @@ class FrameSocket(asyncio.Protocol):
             self._end(error)
 
     def _on_frame(self, kind: int, payload: bytes) -> None:
-        if kind != WSMsgType.BINARY or self._take is _drop:
+        if kind != _BINARY or self._take is _drop:
             self._idle_frames += 1
             too_long = kind == WSMsgType.PING and len(payload) > 125  # RFC 6455, 5.5
             if too_long or self._idle_frames > IDLE_FRAMES_MAX:
                 self._transport.abort()
                 raise FrameError(WSCloseCode.POLICY_VIOLATION, "malformed-frame")
-        if kind == WSMsgType.BINARY:
+        if kind == _BINARY:
             assert self._take is not None, "frames wait until somebody takes them"
             if (pause := self._take(payload)) is not None:
                 self._pause(pause)

@@ -143,8 +143,7 @@ class LoopbackMember:
                 self.loses -= 1
             elif self.runner is not None:
                 self.replies.deliver(outcome.client, outcome.session, self.reply(outcome))
-        if self.pulls.is_behind():
-            self.pulls.catch_up()
+        self.pulls.catch_up()
 
     def reply(self, outcome: Outcome) -> Reply:
         unsigned = Reply(

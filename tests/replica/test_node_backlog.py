@@ -122,10 +122,10 @@ def test_a_flood_delays_nobody_else() -> None:
     assert events[0] == Saved(1)
     assert events[-3:] == [Received(2, status)] * 3
     assert len(events) == 1 + TURN_MAX + 3
-    assert inbox.budget.held == {1: (1000 - TURN_MAX) * 100}
+    assert inbox.held_bytes == {1: (1000 - TURN_MAX) * 100, 2: 0}
     while inbox:
         inbox.take(128)
-    assert inbox.budget.bytes == 0
+    assert inbox.held_bytes == {1: 0, 2: 0}
 
 
 def test_a_flood_of_false_signatures_is_paid_for_by_its_sender(tmp_path: Path) -> None:

@@ -107,14 +107,13 @@ class PeerLink:
 
     def send(self, frames: Sequence[bytes]) -> None:
         """Send frames in one write, or queue them. A full queue drops its oldest frames."""
-        if self._transport is not None and self._takes_more(self._transport):
-            self._transport.write(encode_frames(frames, masked=True))
+        transport = self._transport
+        if transport is not None and not (
+            self._queue or transport.get_write_buffer_size() or transport.is_closing()
+        ):
+            transport.write(encode_frames(frames, masked=True))
         elif dropped := sum(map(self._queue.put, frames)):
             self._counters.frames_dropped(dropped)
-
-    def _takes_more(self, transport: asyncio.Transport) -> bool:
-        waits = len(self._queue) or transport.get_write_buffer_size()
-        return not waits and not transport.is_closing()
 
     @property
     def name(self) -> str:

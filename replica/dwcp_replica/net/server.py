@@ -9,7 +9,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, get_args
 
 import msgspec
 from aiohttp import WSCloseCode, web
@@ -36,7 +36,7 @@ STRANGERS_MAX: Final = 32
 HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
 _CLOSE_TIMEOUT_S: Final = 0.5
-_ASIDE: Final = GossipMessage | LinkMessage
+_ASIDE: Final = frozenset(get_args(GossipMessage | LinkMessage))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
 """Gets a peer's number, its message, and the message's size in bytes."""
@@ -203,7 +203,7 @@ class PeerServer:
             self._counters.frame_refused("malformed")
             return self._pause(member, len(frame))
         waiting = self._deliver(member, message, len(frame))
-        if waiting is None and (isinstance(message, _ASIDE) or self._roster.is_over(member)):
+        if waiting is None and (type(message) in _ASIDE or self._roster.is_over(member)):
             return self._pause(member, len(frame), is_sync=isinstance(message, SyncMessage))
         return waiting
 

@@ -62,6 +62,8 @@ class Throttle:
         if is_fetching:
             self._used_s.pop(member, None)
         over_s = 0.0 if is_fetching else self.charge(member, cost_s, now_s)
+        if not over_s and member not in self._until_s:
+            return 0.0
         refused_s = self._until_s.get(member, now_s) - now_s
         return min(PAUSE_S_MAX, max(refused_s, over_s))
 
@@ -74,7 +76,7 @@ class Throttle:
 
     def is_forger(self, member: int, now_s: float) -> bool:
         """True after a recent invalid signature. Each message is then checked before the next."""
-        return now_s - self._forged_s.get(member, -FORGER_S) < FORGER_S
+        return member in self._forged_s and now_s - self._forged_s[member] < FORGER_S
 
     def refused(self, member: int | None, reason: str, now_s: float) -> None:
         """Charge a member for a refused message, assuming the size of its latest one."""

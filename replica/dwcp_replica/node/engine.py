@@ -21,6 +21,8 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import takewhile
+from operator import attrgetter
 from typing import Final, Protocol
 
 from dwcp.wire.envelope import decode_batch
@@ -70,6 +72,7 @@ LIGHT_ENTRIES_MAX: Final = 2
 LIGHT_BYTES_MAX: Final = 64 * 1024
 """A larger group is completed by a task of its own."""
 
+_Conditions = dict[asyncio.Future[None], Callable[[], bool]]
 _log = logging.getLogger(__name__)
 
 
@@ -103,6 +106,10 @@ class Effects(Protocol):
         """Answer the clients that wait for these."""
         ...
 
+    def advanced(self) -> None:
+        """Entries were executed, or the state was replaced."""
+        ...
+
     def publish(self, events: list[Event]) -> None:
         """Update logs and metrics. Raises if an event means that the process must stop."""
         ...
@@ -110,6 +117,30 @@ class Effects(Protocol):
 
 async def _at_once(work: Callable[..., object], *arguments: object) -> None:
     work(*arguments)
+
+
+async def _until(conditions: _Conditions, condition: Callable[[], bool]) -> None:
+    while not condition():
+        held = asyncio.get_running_loop().create_future()
+        conditions[held] = condition
+        try:
+            await held
+        finally:
+            del conditions[held]
+
+
+def _wake(conditions: _Conditions) -> None:
+    """Wake only the tasks whose condition is true."""
+    for held, condition in conditions.items():
+        if held.done():
+            continue
+        try:
+            holds = condition()
+        except Exception as error:  # noqa: BLE001 - it is for whoever waits, not for the engine
+            held.set_exception(error)
+        else:
+            if holds:
+                held.set_result(None)
 
 
 class Engine:
@@ -142,7 +173,10 @@ class Engine:
         self._filling = Ready()
         self._releasing = False
         self._filled = asyncio.Event()
-        self._awaited: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self._awaited: _Conditions = {}
+        self._watched: _Conditions = {}
+        self._has_changed = False
+        """True after a tick, an executed entry or an event, until `_watched` is checked."""
         self._proving: dict[bytes, list[Callable[[bool], None]]] = {}
         self._clock = ListeningClock()
         self._tick_s = self._core_s = self._next_tick_s = 0.0
@@ -245,52 +279,38 @@ class Engine:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition. It is checked after every step and every release."""
-        while not condition():
-            held = asyncio.get_running_loop().create_future()
-            self._awaited[held] = condition
-            try:
-                await held
-            finally:
-                del self._awaited[held]
+        await _until(self._awaited, condition)
+
+    async def watch(self, condition: Callable[[], bool]) -> None:
+        """Like `until`, for long waits: checked only after ticks, executed entries and events."""
+        await _until(self._watched, condition)
 
     def _wake_waiters(self) -> None:
-        """Wake only the tasks whose condition is true."""
-        for held, condition in self._awaited.items():
-            if held.done():
-                continue
-            try:
-                holds = condition()
-            except Exception as error:  # noqa: BLE001 - it is for whoever waits, not for the engine
-                held.set_exception(error)
-            else:
-                if holds:
-                    held.set_result(None)
+        if self._awaited:
+            _wake(self._awaited)
+        if self._has_changed:
+            self._has_changed = False
+            _wake(self._watched)
 
     # --- stepping ------------------------------------------------------------------------------
 
     async def _step_forever(self) -> None:
+        loop = asyncio.get_running_loop()
         while True:
-            await self._wait_for_work()
+            if self.inbox:
+                await asyncio.sleep(0)  # the sockets have their turn first
+            else:
+                self._set_alarm()
+                await self.inbox.filled(loop)
             self._step_some()
-            if self._filling and not self._releasing and self._is_written():
-                await self._release_group()
             if self._filling:
-                self._filled.set()
+                if not self._releasing and self._is_written():
+                    await self._release_group()
+                else:
+                    self._filled.set()
             self._wake_waiters()
-            if not self._has_room():
-                await self.until(self._has_room)
-
-    def _has_room(self) -> bool:
-        return len(self._filling.persist) < GROUP_RECORDS_MAX
-
-    async def _wait_for_work(self) -> None:
-        """Return when events wait or a tick is due; let the sockets have their turn first."""
-        if self.inbox:
-            await asyncio.sleep(0)
-            return
-        self.inbox.filled.clear()
-        self._set_alarm()
-        await self.inbox.filled.wait()
+            if len(self._filling.persist) >= GROUP_RECORDS_MAX:
+                await self.until(lambda: len(self._filling.persist) < GROUP_RECORDS_MAX)
 
     def _set_alarm(self) -> None:
         """Schedule the engine's next tick. A timer that fires too early is set again."""
@@ -306,7 +326,7 @@ class Engine:
         if time.monotonic() < self._next_tick_s:
             self._set_alarm()
         else:
-            self.inbox.filled.set()
+            self.inbox.wake()
 
     def _step_some(self) -> None:
         self._tick()
@@ -323,9 +343,11 @@ class Engine:
         if now_s >= self._next_tick_s or now_s - self._tick_s >= CLOCK_S_MAX:
             self._tick_s, self._core_s = now_s, self._clock.advance(now_s, self._next_tick_s)
             self._merge(self._core.step(Tick(int(self._core_s * 1000), int(time.time() * 1000))))
+            self._has_changed = True
 
     def _merge(self, ready: Ready) -> None:
-        self._phases.note(ready)
+        if ready.persist or ready.apply:
+            self._phases.note(ready)
         group = self._filling
         group.persist += ready.persist
         group.send += ready.send
@@ -379,8 +401,13 @@ class Engine:
             return False
         if len(group.persist) > LIGHT_RECORDS_MAX or len(group.apply) > LIGHT_ENTRIES_MAX:
             return False
-        written = [record.entry for record in group.persist if isinstance(record, EntryRecord)]
-        return sum(len(entry.body) for entry in (*written, *group.apply)) <= LIGHT_BYTES_MAX
+        size_bytes = 0
+        for record in group.persist:
+            if type(record) is EntryRecord:
+                size_bytes += len(record.entry.body)
+        for entry in group.apply:
+            size_bytes += len(entry.body)
+        return size_bytes <= LIGHT_BYTES_MAX
 
     async def _release(self, group: Ready, replacement: list[Record] | None) -> None:
         if group.persist:
@@ -393,7 +420,8 @@ class Engine:
             await self._compactor.start_over(replacement, self._checkpoints.saved, self._disk)
         if group.send:
             self._effects.send(group.send)
-        await self._execute(group.apply)
+        if group.apply:
+            await self._execute(group.apply)
         for answer in group.reads:
             executed = self._store.applied_index - self._store.in_entry
             for then in self._proving.pop(answer.token, ()):
@@ -407,8 +435,12 @@ class Engine:
             await self._retry_if_disk_full(partial(_at_once, self._checkpoints.end_transfer))
             self._begin_next()
             self.inbox.put(Restored(self._store.applied_index))
+        if group.apply or group.transferred:
+            self._has_changed = True
+            self._effects.advanced()
         self._save_state(group.events)
         if group.events:
+            self._has_changed = True
             self._effects.publish(group.events)
 
     def _save_state(self, events: list[Event]) -> None:
@@ -424,10 +456,10 @@ class Engine:
 
     def _send_early(self, group: Ready) -> None:
         """Release the effects that depend only on earlier groups, which are already durable."""
-        count = next((i for i, out in enumerate(group.send) if not out.early), len(group.send))
-        if count:
-            self._effects.send(group.send[:count])
-            del group.send[:count]
+        early = list(takewhile(attrgetter("early"), group.send))
+        if early:
+            del group.send[: len(early)]
+            self._effects.send(early)
 
     async def _retry_if_disk_full(self, write: Callable[[], Awaitable[None]]) -> None:
         """Run a write. While the disk is full, retry it and release nothing."""

@@ -33,7 +33,7 @@ class Pulse:
     async def watch(self) -> None:
         """Record when this member starts or stops taking part in a view, until cancelled."""
         while True:
-            await self._engine.until(lambda: self._engine.takes_part is not self._able)
+            await self._engine.watch(lambda: self._engine.takes_part is not self._able)
             self._able = not self._able
             self._unable_since_ms = None if self._able else _now_ms()
 

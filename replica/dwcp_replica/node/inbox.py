@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import defaultdict, deque
 from typing import Final
 
-from dwcp_replica.core.budget import Budget
 from dwcp_replica.core.effects import Input
 from dwcp_replica.core.epochs.protocol_choice import Preference
 
@@ -27,35 +26,53 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self.filled = asyncio.Event()
-        self.budget = Budget(1)
+        self.held_bytes: defaultdict[int, int] = defaultdict(int)
+        """The bytes that are counted for each member."""
         self._queues: dict[int, deque[tuple[Input | Preference, int]]] = {}
-        self._held: Counter[int] = Counter()
-        self._taken = asyncio.Event()
+        self._held: defaultdict[int, int] = defaultdict(int)
+        self._filled: asyncio.Future[None] | None = None
+        self._taken: asyncio.Event | None = None
 
     def __len__(self) -> int:
         return sum(map(len, self._queues.values()))
 
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
     def admits(self, member: int, count_max: int = HELD_MAX) -> bool:
         """True while this member may be read: its own flood fills only its own share."""
-        held_bytes = self.budget.held.get(member, 0)
-        return self._held[member] < count_max and held_bytes < HELD_BYTES_MAX
+        return self._held[member] < count_max and self.held_bytes[member] < HELD_BYTES_MAX
 
     def hold(self, member: int, size_bytes: int) -> None:
         """Count what a member has sent, until `put` and `take` have passed it on."""
         self._held[member] += 1
-        self.budget.charge(member, size_bytes)
+        self.held_bytes[member] += size_bytes
 
     def drop(self, member: int, size_bytes: int) -> None:
         """Stop counting a message that was discarded."""
         self._held[member] -= 1
-        self.budget.charge(member, -size_bytes)
+        self.held_bytes[member] -= size_bytes
 
     def put(self, event: Input | Preference, held: tuple[int, int] = (OURS, 0)) -> None:
         """Add an event; `held` is the member and the bytes it was counted with."""
         member, size_bytes = held
-        self._queues.setdefault(member, deque()).append((event, size_bytes))
-        self.filled.set()
+        if member in self._queues:
+            self._queues[member].append((event, size_bytes))
+        else:
+            self._queues[member] = deque(((event, size_bytes),))
+        if self._filled is not None:
+            self.wake()
+
+    def filled(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+        """A future for the one reader. It is done after the next `put` or `wake`."""
+        self._filled = loop.create_future()
+        return self._filled
+
+    def wake(self) -> None:
+        """Wake the reader."""
+        filled, self._filled = self._filled, None
+        if filled is not None and not filled.done():
+            filled.set_result(None)
 
     def take(self, count_max: int) -> list[Input | Preference]:
         """Take the oldest events: up to `count_max` of our own, and a few of each member."""
@@ -69,10 +86,12 @@ class Inbox:
                     self.drop(member, size_bytes)
             if not queue:
                 del self._queues[member]
-        self._taken.set()
+        if self._taken is not None:
+            self._taken.set()
+            self._taken = None
         return events
 
     async def taken(self) -> None:
         """Wait until events were taken."""
-        self._taken.clear()
+        self._taken = self._taken or asyncio.Event()
         await self._taken.wait()

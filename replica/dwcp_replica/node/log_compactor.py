@@ -81,11 +81,11 @@ class LogCompactor:
 
     def is_due(self, store: Store) -> bool:
         """True if the log is large enough, no snapshot is running, and the state is complete."""
-        if self._wal is None or self._wanted is not None or store.target is not None:
+        if self._wal is None or self._wanted is not None:
             return False
         is_long = store.applied_index - self._tried_index >= ENTRIES_MAX * self._spread
         enough = max(1 if is_long else self._log_bytes, self._state.snapshot_bytes) * self._spread
-        return self._wal.total_bytes - self._kept_bytes >= enough
+        return self._wal.total_bytes - self._kept_bytes >= enough and store.target is None
 
     async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
         """Start a new segment with these records. `run` then makes the snapshot.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from dwcp.wire.gossip import GossipMessage, PeerFrame
 from dwcp.wire.links import LinkMessage, Ping, Pong
@@ -23,6 +23,7 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
 from dwcp_replica.node.config import Address
 
+_MEASURING: Final = (Ping, Pong)
 Deliver = Callable[[int, PeerMessage | GossipMessage, int], Awaitable[None] | None]
 
 
@@ -155,12 +156,14 @@ class Mesh:
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:
         """Deliver a message, unless its sender was removed and may only learn of that."""
-        is_document = isinstance(message, GossipMessage)
-        former = self.roster.is_former(sender) if is_document else self.roster.is_over(sender)
-        if former and not isinstance(message, Status):
+        if (
+            self.roster.is_former(sender)
+            and (isinstance(message, GossipMessage) or self.roster.is_over(sender))
+            and not isinstance(message, Status)
+        ):
             self._counters.frame_refused("former-member")
             return None
-        if not isinstance(message, Ping | Pong):
+        if not isinstance(message, _MEASURING):
             return self._deliver(sender, message, size_bytes)
         if self.measured is not None:
             self.measured(sender, message)

@@ -128,7 +128,7 @@ class ModeAgent:
     async def notice(self) -> None:
         """Log and count every change of the mode at once."""
         while True:
-            await self._engine.until(self._has_changed)
+            await self._engine.watch(self._has_changed)
             self._log_change()
             self._ask()
 
@@ -184,7 +184,7 @@ class ModeAgent:
     # --- logging --------------------------------------------------------------------------------
 
     def _has_changed(self) -> bool:
-        """Called after every step, so it returns early if its inputs are the same objects."""
+        """Called after every entry, so it returns early if its inputs are the same objects."""
         modes = self._store.modes
         seen = modes, modes.state, self._store.record, self._engine.record
         if len(self._seen) == len(seen) and all(map(operator.is_, seen, self._seen)):

@@ -59,7 +59,8 @@ class PendingPulls:
         self._deny = deny
         self._waiting: dict[tuple[Answering, int], _Waiting] = {}
         self._held: Counter[bytes] = Counter()
-        self._seen_revision = self._told_revision = store.revision
+        self._seen_revision = store.revision
+        self._has_rung = False
         self._arrived: list[_Waiting] = []
         self._filled = asyncio.Event()
 
@@ -87,27 +88,32 @@ class PendingPulls:
         for place in [place for place in self._waiting if place[0] == answer]:
             self._drop(place)
 
-    def is_behind(self) -> bool:
-        """True if there are new revisions to match against the waiting pulls."""
-        return bool(self._waiting) and self._store.revision != self._told_revision
-
     def catch_up(self) -> None:
-        """Schedule the matching of new revisions."""
-        self._told_revision = self._store.revision
-        self._filled.set()
+        """Schedule the matching of new revisions against the waiting pulls."""
+        if self._waiting and self._store.revision != self._seen_revision:
+            self._filled.set()
 
     async def run(self) -> None:
         """Answer what can be answered, until cancelled."""
-        self._filled.set()  # work may be left from before a restart
-        while True:
-            try:
-                async with asyncio.timeout(self._patience_s()):
-                    await self._filled.wait()
-            except TimeoutError:
-                pass
-            self._filled.clear()
-            if self._store.target is None:
-                await self._serve()
+        loop = asyncio.get_running_loop()
+        self._ring()  # work may be left from before a restart
+        alarm: asyncio.TimerHandle | None = None
+        try:
+            while True:
+                await self._filled.wait()
+                self._filled.clear()
+                if self._store.target is None:
+                    await self._serve()
+                if self._has_rung:  # later pulls are due later, so a set alarm is early enough
+                    self._has_rung = False
+                    alarm = loop.call_later(self._patience_s(), self._ring)
+        finally:
+            if alarm is not None:
+                alarm.cancel()
+
+    def _ring(self) -> None:
+        self._has_rung = True
+        self._filled.set()
 
     def _patience_s(self) -> float:
         oldest = next(iter(self._waiting.values()), None)

@@ -41,9 +41,7 @@ class PhaseClock:
         return median(self._whole_s) * 1000 if self._whole_s else None
 
     def note(self, ready: Ready) -> None:
-        """Take the effects of one step."""
-        if not (ready.persist or ready.apply):
-            return
+        """Take the effects of a step that writes or executes something."""
         if self.observer is not None:
             self.observer(ready)
         now_s = self._clock_s()

@@ -116,7 +116,7 @@ def refresh(
     metrics.transfer_left.set(standing.transfer_left)
     metrics.muted.set(standing.mute is not None)
     metrics.unchecked_bytes.labels("engine").set(standing.unchecked_bytes)
-    metrics.unchecked_bytes.labels("inbox").set(running.engine.inbox.budget.bytes)
+    metrics.unchecked_bytes.labels("inbox").set(sum(running.engine.inbox.held_bytes.values()))
     metrics.unchecked_bytes.labels("documents").set(running.documents.budget.bytes)
     metrics.disk_full.set(running.engine.disk_full)
     metrics.connections.set(running.admission.replies.connections)

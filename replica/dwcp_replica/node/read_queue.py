@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.operations import nests_too_deep, reads_only
+from dwcp.wire.operations import TxnRequest, nests_too_deep, reads_only
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     MAX_QUERY_OPERATIONS,
@@ -117,6 +117,7 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     if not 1 <= len(body.operations) <= MAX_QUERY_OPERATIONS:
         message = f"a query has 1 to {MAX_QUERY_OPERATIONS} reads, this one {len(body.operations)}"
         return RefusalReason.TOO_LARGE, message
-    if any(nests_too_deep(one) or not reads_only(one) for one in body.operations):
+    transactions = [one for one in body.operations if type(one) is TxnRequest]
+    if any(nests_too_deep(one) or not reads_only(one) for one in transactions):
         return RefusalReason.MALFORMED, "a query only reads: send writes in an envelope"
     return body

@@ -157,6 +157,7 @@ class RunningReplica:
             may_read=self._may_read,
             supervisor=self.supervisor,
         )
+        self._answer = self.supervisor.guard("answers", self.admission.executed)
         self._set_up_documents(found, signer)
         self._set_up_network(found, signer, features)
         self._set_up_proofs()
@@ -247,7 +248,6 @@ class RunningReplica:
             ("farewells", self.mesh.dismiss),
             ("reads", self.admission.reads.run),
             ("watches", self.admission.pulls.run),
-            ("watches", self._notice),
             *(("documents", work) for work in self.documents.parts()),
             ("collection", self.frontier_voter.run),
             *self.modes.parts(),
@@ -263,13 +263,6 @@ class RunningReplica:
         """Submit this replica's own request to the log, if it is a member."""
         if self.me is not None:
             self.engine.inbox.put(Submit(envelope))
-
-    async def _notice(self) -> None:
-        """Notify watches whenever entries were executed."""
-        pulls = self.admission.pulls
-        while True:
-            await self.engine.until(pulls.is_behind)
-            pulls.catch_up()
 
     def why_not_voting(self) -> str | None:
         """Why this replica does not vote; None when it does."""
@@ -301,7 +294,7 @@ class RunningReplica:
         executed = self.store.applied_index - self.store.in_entry
         if self.mute is not None or self.store.target is not None or executed < self._read_from:
             return False
-        return may_be_old(reads) or self.engine.standing.shows_newest(executed)
+        return self.engine.standing.shows_newest(executed) or may_be_old(reads)
 
     @property
     def mute(self) -> str | None:
@@ -453,12 +446,17 @@ class RunningReplica:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these."""
-        self.supervisor.guard("answers", self.admission.executed)(outcomes)
+        self.advanced()  # first, so that the events and the answers leave in one write
+        self._answer(outcomes)
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)
             record(outcomes, self.record.protocol, self.engine.view)
         for request in self.store.key_store.take_documents():
             self.supervisor.guard("documents", self.documents.deliver)(request)
+
+    def advanced(self) -> None:
+        """Notify the watches."""
+        self.admission.pulls.catch_up()
 
     def publish(self, events: list[Event]) -> None:
         """Log and count. Raises StateDivergedError and HaltedError."""

@@ -196,6 +196,8 @@ def is_quick(message: PeerMessage, size_bytes: int) -> bool:
     """True if a message surely contains no more signatures than are checked inline."""
     if size_bytes <= QUICK_BYTES_MAX:
         return True
+    if isinstance(message, PrePrepare) and size_bytes <= INLINE_BYTES_MAX:
+        return _signed_in(message.entry) <= INLINE_CHECKS_MAX
     if not isinstance(message, Append) or message.elections:
         return False
     votes = sum(1 + len(one.votes) for one in message.certificates)
@@ -232,7 +234,7 @@ class SignatureGate:
 
     def waiting(self, sender: int) -> int:
         """The number of waiting messages from one sender."""
-        return len(self._queues.get(sender, ())) + self._checking[sender]
+        return len(self._queues.get(sender, ())) + self._checking.get(sender, 0)
 
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
@@ -259,8 +261,7 @@ class SignatureGate:
         return [check for check in checks if not self._verifier.knows(*check)]
 
     def _is_quick(self, sender: int, unknown: list[Check]) -> bool:
-        waits = sender in self._queues or self._checking[sender] > 0
-        return not waits and len(unknown) <= INLINE_CHECKS_MAX
+        return not self.waiting(sender) and len(unknown) <= INLINE_CHECKS_MAX
 
     def _wait(self, sender: int, unknown: list[Check], then: Callable[[bool], None]) -> None:
         self._queues.setdefault(sender, deque()).append(_Waiting(sender, unknown, then))
