@@ -163,7 +163,7 @@ class Dwcp(Cluster):
 
 
 class Etcd(Cluster):
-    """Three members."""
+    """Three members. The leader is the first of `endpoints`."""
 
     def __init__(self, place: Path) -> None:
         super().__init__()
@@ -204,14 +204,22 @@ class Etcd(Cluster):
             )
             for n in range(3)
         ]
-        self.endpoints = clients
-        await eventually(f"{clients[0]}/health", lambda text: '"health":"true"' in text)
-        about = "3 members, fsync on"
+        for url in clients:
+            await eventually(f"{url}/health", lambda text: '"health":"true"' in text)
+        self.endpoints = sorted(clients, key=_follows)
+        about = "3 members, fsync on; clients ask the leader, which is fastest"
         counters = (
             "etcd_disk_wal_fsync_duration_seconds_count",
             "etcd_disk_backend_commit_duration_seconds_count",
         )
         return System("etcd", about, pids, [f"{url}/metrics" for url in clients], counters)
+
+
+def _follows(url: str) -> bool:
+    """True if this member of etcd is not the leader."""
+    with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", timeout=10) as answer:
+        status = json.load(answer)
+    return bool(status["leader"] != status["header"]["member_id"])
 
 
 class Comet(Cluster):
