@@ -53,7 +53,7 @@ from dwcp.reply_checker import (
 )
 from dwcp.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.wire.envelope import Busy, Rejected, Reply
-from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest
+from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest, Result
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     Query,
@@ -77,6 +77,8 @@ WIDEN_SHARE: Final = 4
 SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
 """Larger answers are not kept, so late lies about them go unreported."""
+COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The limit for the results that repeat others in one query. A gateway encodes them all at once."""
 GRACE_MS_MIN: Final = 20
 """Once a quorum has replied, the others get as much time again, and at least this much."""
 PAUSE_MS_MIN: Final = 20
@@ -426,6 +428,9 @@ class Reads:
         if results is None or len(results) != max(asked.order) + 1:
             self._fall_back(asked, "unfit")
             return ()
+        if _is_multiplied(results, len(best[0].results), asked.order):
+            self._fall_back(asked, "too-large")
+            return ()
         results = tuple(map(results.__getitem__, asked.order))
         asked.accepted = best
         del self._asked[asked.request]
@@ -490,6 +495,14 @@ def contradict(one: QueryReply, other: QueryReply) -> bool:
 
 def _content(reply: QueryReply) -> Content:
     return (reply.revision, reply.results)
+
+
+def _is_multiplied(results: Sequence[Result], size_bytes: int, order: Sequence[int]) -> bool:
+    """True if the copies of results, which have `size_bytes` together, would be too large."""
+    if size_bytes * (len(order) - len(results)) <= COPIES_BYTES_MAX:
+        return False
+    sizes = [len(msgspec.msgpack.encode(result)) for result in results]
+    return sum(map(sizes.__getitem__, order)) - sum(sizes) > COPIES_BYTES_MAX
 
 
 def _too_large(groups: Sequence[Group]) -> bool:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from client.members import Members, results
 from dwcp.operation_queue import Limits
 from dwcp.outcomes import Answered, Declined, TicketOutcome
-from dwcp.reads import GRACE_MS_MIN, SEED_BYTES
+from dwcp.reads import COPIES_BYTES_MAX, GRACE_MS_MIN, SEED_BYTES
 from dwcp.session import SessionCore
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.epochs import CertifiedRecord
@@ -490,3 +490,16 @@ def test_equal_reads_of_one_query_are_asked_once() -> None:
     asking.poll()
     answers = [asking.outcomes[ticket] for ticket in tickets]
     assert [one.results for one in answers] == [found[:1], found[::-1], found[:1]]
+
+
+def test_equal_reads_do_not_multiply_a_large_answer_without_limit() -> None:
+    asking = Asking()
+    tickets = [asking.core.submit([READ]) for _ in range(10)]
+    (_, query), *_ = asking.poll()
+    assert isinstance(query, Query)
+    large = RangeResponse((KeyValue(b"k", 2, 2, 1, bytes(COPIES_BYTES_MAX // 8)),), count=1)
+    for member in range(3):
+        asking.say(member, query, results(large))
+    asking.poll()
+    assert not asking.outcomes
+    assert asking.core.reads.counts == {"too-large": len(tickets)}
