@@ -54,6 +54,8 @@ PING_GAP_S: Final = 0.5
 _CACHED_BLOCKS_MAX: Final = 64
 _REFERENCES: Final = bytes(range(129, 255))
 """The fields that are one byte: an index of the table (RFC 7541, section 6.1)."""
+_REFERENCES_MAX: Final = 16
+_TABLE_SIZE_UPDATE: Final = 0b001
 
 _FRAME: Final = struct.Struct(">HBBBL")
 """Length in 16 and 8 bits, type, flags, stream."""
@@ -94,8 +96,11 @@ def header_fields(decoder: hpack.Decoder, block: bytes) -> dict[bytes, bytes]:
     fields before it are references of one byte, and looking them up here halves the time.
     """
     rest = block.lstrip(_REFERENCES)
+    references = block[: len(block) - len(rest)]
+    if len(references) > _REFERENCES_MAX or (rest and rest[0] >> 5 == _TABLE_SIZE_UPDATE):
+        references, rest = b"", block  # the library enforces its limits only for what it sees
     known = decoder.header_table.get_by_index
-    found = dict([known(byte & 127) for byte in block[: len(block) - len(rest)]])
+    found = dict([known(byte & 127) for byte in references])
     if rest:
         found.update(decoder.decode(rest, raw=True))
     return found

@@ -40,8 +40,13 @@ def test_headers_with_a_new_deadline_in_each_call_are_decoded() -> None:
             b"token": b"user-%d" % (number % 3),
         }
         assert http2.header_fields(decoder, encoder.encode(list(fields.items()))) == fields
+
+
+@pytest.mark.parametrize("block", [b"\xfe", b"\x82" * 60_000, b"\x82\x20"], ids=len)
+def test_references_are_no_way_around_the_rules_for_headers(block: bytes) -> None:
+    """An unknown index, too many fields, and a change of the table's size after a field."""
     with pytest.raises(hpack.HPACKError):
-        http2.header_fields(hpack.Decoder(), b"\xfe")
+        http2.header_fields(hpack.Decoder(http2.HEADERS_BYTES_MAX), block)
 
 
 class Raw:
