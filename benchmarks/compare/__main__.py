@@ -40,6 +40,9 @@ class Comparison:
         self.seconds = seconds
         self.figures: list[Figure] = []
         self.raft, self.pbft = Dwcp(place / "raft", "raft"), Dwcp(place / "pbft", "pbft")
+        # A checkpoint saves the writes of earlier loads too. With one cluster, the gateway's loads
+        # would pay for those of `dwcp bench`, whose few large entries rarely reach a checkpoint.
+        self.served = Dwcp(place / "served", "raft")
         self.etcd, self.comet = Etcd(place / "etcd"), Comet(place / "comet")
         self.systems: dict[str, System] = {}
         self._rates: dict[tuple[str, str, int], float] = {}
@@ -48,11 +51,11 @@ class Comparison:
         for cluster in (self.raft, self.pbft, self.etcd, self.comet):
             system = await cluster.start()
             self.systems[system.name] = system
-        gateway = await self.raft.start_gateway(self.systems["DWCP Datacenter"])
+        gateway = await self.served.start_gateway(await self.served.start())
         self.systems[gateway.name] = gateway
 
     def close(self) -> None:
-        for cluster in (self.raft, self.pbft, self.etcd, self.comet):
+        for cluster in (self.raft, self.pbft, self.served, self.etcd, self.comet):
             cluster.close()
 
     async def load(
@@ -72,7 +75,7 @@ class Comparison:
         run: dict[str, Callable[[], Coroutine[Any, Any, Ran]]] = {
             "DWCP Datacenter": lambda: loads.dwcp(self.raft.directory, clients, self.seconds),
             "DWCP Internet": lambda: loads.dwcp(self.pbft.directory, clients, self.seconds),
-            "DWCP gateway": lambda: self._etcd(self.raft.gateway, "puts", clients),
+            "DWCP gateway": lambda: self._etcd(self.served.gateway, "puts", clients),
             "etcd": lambda: self._etcd(self.etcd.endpoints[0], "puts", clients),
             "CometBFT": lambda: loads.comet(self.comet, clients, self.seconds),
         }
@@ -104,7 +107,7 @@ class Comparison:
         for clients in CLIENTS:
             for name in names if number % 2 else reversed(names):
                 await self.puts(name, clients)
-        both = [("etcd", self.etcd.endpoints[0]), ("DWCP gateway", self.raft.gateway)]
+        both = [("etcd", self.etcd.endpoints[0]), ("DWCP gateway", self.served.gateway)]
         for name, endpoint in both if number % 2 else reversed(both):
             for load, counts in GATEWAY_LOADS.items():
                 for clients in counts:

@@ -124,7 +124,7 @@ class Dwcp(Cluster):
         command = [sys.executable, "-c", code, "gateway", "--data", str(self.directory)]
         pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
         await eventually(f"http://{self.gateway}/health", lambda text: '"true"' in text)
-        about = "the replicas of DWCP Datacenter behind `dwcp gateway`, asked by etcd's benchmark"
+        about = "replicas like DWCP Datacenter behind `dwcp gateway`, asked by etcd's benchmark"
         return replace(replicas, name="DWCP gateway", about=about, pids=[*replicas.pids, pid])
 
     def start_migration(self, source: str) -> tuple[str, str]:
