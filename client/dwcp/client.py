@@ -433,7 +433,7 @@ class Client(Calls):
 
     def _break(self, part: str, failure: BaseException) -> None:
         self._failure = failure
-        _log.critical("the client failed: task %s ended", part, exc_info=failure)
+        _log.critical("the client failed in %s", part, exc_info=failure)
         for ticket in list(self._waiters):
             self._fail(ticket, self._failed())
         self._watches.fail(self._failed())
@@ -476,7 +476,7 @@ class Client(Calls):
         if self._running and self._failure is None:
             try:
                 self._step()
-            except Exception as error:  # noqa: BLE001 - all callers get it
+            except Exception as error:  # noqa: BLE001 - passed on to all callers
                 self._break("dwcp-session", error)
 
     def _step(self) -> None:

@@ -200,7 +200,7 @@ class FrameSocket(asyncio.Protocol):
                 if (frame := self._reader.next()) is None:
                     return
                 self._on_frame(*frame)
-        except Exception as error:  # noqa: BLE001 - it is for the owner, who waits for the end
+        except Exception as error:  # noqa: BLE001 - raised by `receive` or `serve`
             self._end(error)
 
     def _on_frame(self, kind: int, payload: bytes) -> None:

@@ -47,11 +47,14 @@ class AccountStore:
         self._client = client
         self._timeout_ms = timeout_ms
         self._known = asyncio.Event()
-        self.is_known = False
-        """True once the accounts have been read."""
         self.accounts = Accounts()
         """The latest known accounts."""
         self.tokens = Tokens(self._stored, secret)
+
+    @property
+    def is_known(self) -> bool:
+        """True once the accounts have been read."""
+        return self._known.is_set()
 
     async def known(self) -> None:
         """Wait until the accounts have been read. Raises errors.TimedOut."""
@@ -116,7 +119,6 @@ class AccountStore:
         found = Accounts() if kv is None else msgspec.json.decode(kv.value, type=Accounts)
         if kv is None or found.revision >= self.accounts.revision:  # ignore older versions
             self.accounts = found
-        self.is_known = True
         self._known.set()
 
 

@@ -57,7 +57,7 @@ class Backend:
         self.newest = 1
         """The highest revision of any answer so far."""
         self._empty = EmptyAnswer(header=self.header(0))
-        self._empty_header, self._empty_index = self._empty.header, -1
+        self._empty_index = -1
         self.last_news: tuple[News, WatchResponse] | None = None
         """The latest news of any watch, and its response. Watches of equal keys share both."""
 
@@ -99,7 +99,7 @@ class Backend:
 
     def empty_answer(self, answered: Answered) -> EmptyAnswer:
         """An answer with only a header, valid until the next call. All methods encode it alike."""
-        header = self._empty_header
+        header = self._empty.header
         if answered.index != self._empty_index:  # members change only between entries
             header.member_id, self._empty_index = self.member_id, answered.index
         header.revision = answered.revision

@@ -87,7 +87,7 @@ class Backends:
         """The backend for a call of this method (Service.Method). Raises errors.Refused."""
         if (backend := self.choose_now(method, caller)) is not None:
             return backend
-        assert self.own.accounts is not None, "only they can be unknown"
+        assert self.own.accounts is not None, "only a gateway with accounts has to wait"
         await self.own.accounts.known()
         return await self.choose(method, caller)
 

@@ -13,6 +13,7 @@ import struct
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
@@ -121,7 +122,7 @@ class RpcServer:
             if type(operation) is PutRequest and operation.lease:
                 return False  # the user's right to the lease's other keys must be checked
             backend.check(operation)
-        _DirectCall(self._metrics, stream, method, direct, backend, operation, began_s)
+        _DirectCall(self._metrics, stream, method, direct, backend, operation, began_s).submit()
         return True
 
     async def _unary(self, stream: Stream, method: Method) -> None:
@@ -141,45 +142,30 @@ class RpcServer:
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
 
 
+@dataclass(slots=True, eq=False)
 class _DirectCall:
-    """A call that is one operation, submitted on creation. It is the client's Waiter for it.
+    """A call that consists of one operation. The client passes the outcome to it (Waiter).
 
     A task and its chain of coroutines would take longer than the rest of the call.
     """
 
-    __slots__ = (
-        "_backend",
-        "_began_s",
-        "_direct",
-        "_method",
-        "_metrics",
-        "_operation",
-        "_stream",
-        "_ticket",
-    )
+    _metrics: GatewayMetrics
+    _stream: Stream
+    _method: Method
+    _direct: Direct
+    _backend: Backend
+    _operation: Operation
+    _began_s: float
+    _ticket: int = 0
 
-    def __init__(
-        self,
-        metrics: GatewayMetrics,
-        stream: Stream,
-        method: Method,
-        direct: Direct,
-        backend: Backend,
-        operation: Operation,
-        began_s: float,
-    ) -> None:
-        self._metrics = metrics
-        self._stream = stream
-        self._method = method
-        self._direct = direct
-        self._backend = backend
-        self._operation = operation
-        self._began_s = began_s
-        self._ticket = backend.client.submit((operation,), self, backend.timeout_ms)
-        stream.work = self
+    def submit(self) -> None:
+        """Send the operation. Raises errors.DWCPError."""
+        backend = self._backend
+        self._ticket = backend.client.submit((self._operation,), self, backend.timeout_ms)
+        self._stream.work = self
 
     def cancel(self) -> None:
-        """The caller has gone."""
+        """Withdraw the operation, because the caller has cancelled the call."""
         self._backend.client.withdraw(self._ticket)
         self._metrics.answered(self._method.path, _CANCELLED, self._began_s)
 
@@ -192,8 +178,7 @@ class _DirectCall:
         backend, direct, result = self._backend, self._direct, answered.results[0]
         if type(result) is not type(direct.empty):
             return self._take_other(result)
-        if answered.revision > backend.newest:
-            backend.newest = answered.revision
+        backend.newest = max(backend.newest, answered.revision)
         try:
             empty = backend.empty_answer(answered)
             answer = empty if result == direct.empty else direct.answer_of(result, empty.header)

@@ -24,7 +24,7 @@ from dwcp_replica.core.state import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_B
 
 
 def may_have_batch(core: Core) -> bool:
-    """False if `next_batch` would find nothing. This is so after most events, and quick to see."""
+    """False if `next_batch` would find nothing. A quick check, since it runs after each event."""
     return core.due_ms is not None or core.switch_wanted is not None or core.pool.has_unproposed
 
 

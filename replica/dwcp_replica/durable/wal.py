@@ -211,7 +211,7 @@ class Wal:
     @property
     def total_bytes(self) -> int:
         """The size of all segments in bytes."""
-        return self._other_bytes + (0 if self._tail is None else self._tail.end)
+        return self._other_bytes + self.size_bytes
 
     def start_over(self, records: Iterable[Record]) -> int:
         """Begin a new segment with records that replace all earlier ones, and sync it.

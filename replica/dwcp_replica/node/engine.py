@@ -136,7 +136,7 @@ def _wake(conditions: _Conditions) -> None:
             continue
         try:
             holds = condition()
-        except Exception as error:  # noqa: BLE001 - it is for whoever waits, not for the engine
+        except Exception as error:  # noqa: BLE001 - raised in the waiting task
             held.set_exception(error)
         else:
             if holds:

@@ -104,7 +104,7 @@ class PendingPulls:
                 self._filled.clear()
                 if self._store.target is None:
                     await self._serve()
-                if self._has_rung:  # later pulls are due later, so a set alarm is early enough
+                if self._has_rung:  # new pulls are due later, so the timer never has to move
                     self._has_rung = False
                     alarm = loop.call_later(self._patience_s(), self._ring)
         finally:
