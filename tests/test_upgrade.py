@@ -76,6 +76,16 @@ def runs_previous(local: Local, previous: str) -> list[bool]:
     return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
 
 
+def test_the_previous_version_refuses_a_newer_state_format(
+    cluster: Local,  # noqa: F811
+    previous: str,
+) -> None:
+    cluster.ok("up", "-f", str(QUICKSTART), "--detach", "--gateway", str(free_port()))
+    old = Local(cluster.root)
+    old.command = ["env", f"PYTHONPATH={previous}", *old.command]
+    assert "start hash does not match" in old.dwcp("get", "colour").stderr
+
+
 @pytest.mark.parametrize("mode", ["Datacenter", "Internet"])
 def test_a_rolling_upgrade_loses_nothing(
     cluster: Local,  # noqa: F811

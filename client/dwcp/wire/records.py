@@ -30,6 +30,8 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 """A DNS label, like names in Kubernetes."""
 
 CLUSTER_ID_BYTES: Final = 16
+STATE_FORMAT: Final = 2
+"""The format of a new cluster's state. A cluster keeps its format, see `start_hash`."""
 
 
 class Member(Struct, frozen=True, array_like=True):
@@ -100,7 +102,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     """The record of one epoch. A member's number is its position in `members`.
 
     - `start_index`, `start_hash` and `start_term` name the entry after which the epoch's log
-      begins. In genesis they are 0, the digest of the cluster id, and 0.
+      begins. In genesis they are 0, the result of `start_hash`, and 0.
     - `leader` leads view 1 (in Raft: term 1).
     - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
       cluster was created from a backup.
@@ -211,9 +213,20 @@ class Identity(Struct, frozen=True):
         return unscoped("identity", self.name.encode() + self.identity + self.certificate)
 
 
-def start_hash(cluster_id: bytes) -> bytes:
-    """h(0): the hash at which the log of a new cluster starts."""
-    return digest("start", cluster_id)
+def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
+    """h(0): the hash at which the log of a new cluster starts.
+
+    It covers the format of the state. So a version that doesn't know the format refuses the
+    genesis, and never misreads the state. It would ignore a new field of the record.
+    """
+    named = () if state_format == 1 else (bytes((state_format,)),)
+    return digest("start", cluster_id, *named)
+
+
+def state_format_of(genesis: EpochRecord) -> int | None:
+    """The format of a cluster's state, or None if this version knows none with its start hash."""
+    known = range(1, STATE_FORMAT + 1)
+    return next((n for n in known if start_hash(genesis.cluster_id, n) == genesis.start_hash), None)
 
 
 def genesis_signing_bytes(record: EpochRecord) -> bytes:
@@ -245,8 +258,11 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return "a genesis record must not refer to SEALs or bar members"
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"
-    if record.start_hash != start_hash(record.cluster_id):
-        return "the genesis record's start hash does not match its cluster id"
+    if state_format_of(record) is None:
+        return (
+            "the genesis record's start hash does not match its cluster id: if a newer version "
+            "of DWCP created the cluster, use that version"
+        )
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"
     if problem := members_problem(n, record.trust):

@@ -30,7 +30,7 @@ HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 Beyond it, the replica must stop.
 """
 RECORD_OVERHEAD_BYTES: Final = 128
-DIGEST_EVERY: Final = 1024
+DIGEST_EVERY: Final = 2048
 """After this many changes, some of them are added to the digest before the next checkpoint."""
 WRITTEN_AT_ONCE: Final = 1000
 """The number of records to write before the event loop can do other work."""

@@ -11,7 +11,14 @@ from random import Random
 from typing import Final
 
 from dwcp.wire.epochs import Records
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, start_hash
+from dwcp.wire.records import (
+    STATE_FORMAT,
+    ClientIdentity,
+    EpochRecord,
+    Member,
+    Parameters,
+    start_hash,
+)
 from dwcp.wire.signing import Signer
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import Alarm, HandOver, Received
@@ -176,7 +183,7 @@ class Simulation:
                 modes=self.scenario.modes,
             ),
             start_index=0,
-            start_hash=start_hash(cluster_id),
+            start_hash=start_hash(cluster_id, 1 + self.scenario.seed % STATE_FORMAT),
             leader=0,
         )
 

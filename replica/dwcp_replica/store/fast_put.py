@@ -12,6 +12,7 @@ from hashlib import sha256
 from typing import Final
 
 from dwcp.wire.operations import MAX_KEY_BYTES, Operation, PutRequest
+from dwcp_replica.store.event_log import EventLog
 from dwcp_replica.store.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
@@ -23,7 +24,6 @@ from dwcp_replica.store.layout import (
     Tip,
     decoder,
     encode,
-    event_key,
 )
 from dwcp_replica.store.undo import UndoRecords
 
@@ -38,6 +38,7 @@ _decode_event = decoder(Event)
 def put_run(
     head: KeyHead,
     records: UndoRecords,
+    log: EventLog,
     index: KeyIndex,
     operations: Iterable[Operation],
     free_bytes: int,
@@ -53,7 +54,11 @@ def put_run(
     """
     get, written = records.get, dict[bytes, bytes]()
     revision, history, done = head.revision, head.history, []
-    left_bytes = free_bytes
+    first, events, left_bytes = revision + 1, list[bytes](), free_bytes
+
+    def event_at(revision: int, sub: int) -> bytes | None:
+        return events[revision - first] if revision >= first else log.get(revision, sub)
+
     for put in operations:
         if type(put) is not PutRequest or put.lease or put.prev_kv:
             break
@@ -74,7 +79,7 @@ def put_run(
                 break
             now = (before.create_revision, revision, before.version + 1, value, 0)
             earlier = tip.place
-            jump, further = jumps(tip, written, get)
+            jump, further = jumps(tip, event_at)
             place = (revision, 0, earlier[2] + 1)
             event = (key, _DELETED, before, earlier, jump, history)
         elif get(DEAD + key) is not None:
@@ -84,7 +89,7 @@ def put_run(
             place, jump, further = (revision, 0, 0), None, None
             event = (key, _DELETED, None, None, None, history)
             index.added(live_key)
-        written[event_key(revision, 0)] = encode(event)
+        events.append(encode(event))
         written[live_key] = encode((now, (place, jump, further)))
         history = sha256(history + encode((key, now))).digest()
         left_bytes -= size_bytes
@@ -92,23 +97,19 @@ def put_run(
     if done:
         head.revision, head.history = head.revision + len(done), history
         head.stored_bytes += free_bytes - left_bytes
-        records.update(written)
+        records.update(written | log.records_for(first, events))
         index.keep()
     return done
 
 
 def jumps(
-    tip: Tip | None, written: dict[bytes, bytes], get: Callable[[bytes], bytes | None]
+    tip: Tip | None, event_at: Callable[[int, int], bytes | None]
 ) -> tuple[Place | None, Place | None]:
-    """Compute the two jump pointers of an event that follows `tip` (Myers 1983).
-
-    `written` contains records that are not stored yet.
-    """
+    """Compute the two jump pointers of an event that follows `tip` (Myers 1983)."""
     if tip is None:
         return None, None
     near, far = tip.jump, tip.further
     if near is None or far is None or tip.place[2] - near[2] != near[2] - far[2]:
         return tip.place, near
-    key = event_key(far[0], far[1])
-    data = written.get(key) or get(key)
+    data = event_at(far[0], far[1])
     return far, None if data is None else _decode_event(data).jump

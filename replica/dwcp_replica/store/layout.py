@@ -4,6 +4,7 @@
     11  key                          Live: the newest version of a key that exists
     12  key                          Tip: where a deleted key's history begins
     13  revision, place in it        Event: one change of a key, and its value before
+    13  ff, number of the block      up to 32 small events, see event_log.py
     14  lease id                     Lease
     15  deadline, lease id           (nothing): leases sorted by deadline
     16  lease id, key                (nothing): a key attached to a lease
@@ -151,6 +152,8 @@ def unsigned(data: bytes) -> int:
 
 event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
 """The record key of an event, from its revision and its position in it."""
+block_key: Final[Callable[[int], bytes]] = partial(struct.Struct(">2sQ").pack, EVENT + b"\xff")
+"""The record key of a block of events, from its number. No revision begins with the byte 255."""
 
 
 def event_place(key: bytes) -> tuple[int, int]:

@@ -36,6 +36,7 @@ from dwcp.wire.operations import (
     RangeResponse,
 )
 from dwcp_replica.store import failures
+from dwcp_replica.store.event_log import EventLog, Position
 from dwcp_replica.store.fast_put import VERSION_OVERHEAD_BYTES, jumps, put_run
 from dwcp_replica.store.index import KeyIndex
 from dwcp_replica.store.layout import (
@@ -52,8 +53,6 @@ from dwcp_replica.store.layout import (
     bounds,
     decoder,
     encode,
-    event_key,
-    event_place,
     shown,
     signed,
 )
@@ -159,13 +158,16 @@ class Mvcc:
     After all changes that belong to one revision, the caller must call `end_revision`.
     """
 
-    def __init__(self, records: UndoRecords, head: KeyHead, quota_bytes: int) -> None:
+    def __init__(
+        self, records: UndoRecords, head: KeyHead, quota_bytes: int, state_format: int
+    ) -> None:
         self.head = head
         self.looked_at = 0
         """The number of keys and old versions examined since the start. Not part of the state."""
         self._records = records
         self._quota_bytes = quota_bytes
         self._sub = 0
+        self._log = EventLog(records, state_format)
         self._index = KeyIndex(records)
         self._written: set[bytes] | None = None
 
@@ -216,7 +218,7 @@ class Mvcc:
         if self.head.full or self.head.raised:
             return 0
         free_bytes = self._quota_bytes - self.head.stored_bytes
-        keys = put_run(self.head, self._records, self._index, operations, free_bytes)
+        keys = put_run(self.head, self._records, self._log, self._index, operations, free_bytes)
         if self._written is not None:
             self._written.update(keys)
         return len(keys)
@@ -357,30 +359,32 @@ class Mvcc:
         if not self.has_garbage:
             return 0
         compacted = self.head.compacted
-        low, high = event_key(*self.head.collected), event_key(compacted + 1, 0)
-        found = list(islice(self._records.scan(low, high), events_max))
+        found = list(islice(self._log.scan(self.head.collected, compacted + 1), events_max))
         self.head.collected = (compacted + 1, 0)
         if len(found) == events_max:
-            revision, sub = event_place(found[-1][0])
+            revision, sub = found[-1][0]
             self.head.collected = (revision, sub + 1)
-        for record_key, data in found:
+        changes: dict[Position, bytes] = {}
+        for position, data in found:
             event = _decode_event(data)
-            if event_place(record_key)[0] < compacted:
-                self._remove(record_key, event)
+            if position[0] < compacted:
+                self._forget(position, event)
+                changes[position] = b""
             elif event.previous is not None and event.previous.mod_revision < compacted:
                 self.head.stored_bytes -= _version_bytes(event.key, event.previous.value)
                 stripped = structs.replace(event, previous=None, earlier=None, jump=None)
-                self._records.set(record_key, encode(stripped))
+                changes[position] = encode(stripped)
+        self._log.replace(changes)
         return len(found)
 
-    def _remove(self, record_key: bytes, event: Event) -> None:
-        self._records.remove(record_key)
+    def _forget(self, position: Position, event: Event) -> None:
+        """Free what belongs to an event that is being deleted."""
         if event.previous is not None:
             self.head.stored_bytes -= _version_bytes(event.key, event.previous.value)
         if event.deleted:
             self.head.stored_bytes -= _version_bytes(event.key, b"")
             tip = self._dead(event.key)
-            if tip is not None and tip.place[:2] == event_place(record_key):
+            if tip is not None and tip.place[:2] == position:
                 self._records.remove(DEAD + event.key)
 
     @property
@@ -388,10 +392,11 @@ class Mvcc:
         """True if there are compacted events to delete."""
         return self.head.collected[0] <= self.head.compacted
 
-    def events(self, start: tuple[int, int], end: int) -> Iterator[tuple[tuple[int, int], Event]]:
+    def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]:
         """Return the remaining events from a position on, up to (not including) revision `end`."""
-        for key, data in self._scan(event_key(*start), event_key(end, 0)):
-            yield event_place(key), _decode_event(data)
+        for position, data in self._log.scan(start, end):
+            self.looked_at += len(data) // BYTES_PER_KEY
+            yield position, _decode_event(data)
 
     def at(self, key: bytes, revision: int, sub: int = _LAST) -> Version | None:
         """Return the version of a key at a position of the history, or None.
@@ -413,7 +418,7 @@ class Mvcc:
         previous = None if live is None else live.now
         revision = self.head.revision + 1
         place = (revision, self._sub, 0 if tip is None else tip.place[2] + 1)
-        new_tip = Tip(place, *jumps(tip, {}, self._records.get))
+        new_tip = Tip(place, *jumps(tip, self._log.get))
         event = Event(
             key=key,
             deleted=now is None,
@@ -423,7 +428,7 @@ class Mvcc:
             history=b"" if self._sub else self.head.history,
         )
         records = self._records
-        records.set(event_key(revision, self._sub), encode(event))
+        self._log.append(revision, self._sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
             self._index.removed(LIVE + key)
@@ -454,8 +459,8 @@ class Mvcc:
         data = None if len(key) > MAX_KEY_BYTES else self._records.get(DEAD + key)
         return None if data is None else _decode_dead(data)
 
-    def _event(self, place: tuple[int, int] | Place) -> Event:
-        data = self._records.get(event_key(*place[:2]))
+    def _event(self, place: Position | Place) -> Event:
+        data = self._log.get(place[0], place[1])
         assert data is not None, f"the event at {place} is not compacted"
         self.looked_at += len(data) // BYTES_PER_KEY
         return _decode_event(data)

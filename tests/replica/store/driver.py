@@ -12,7 +12,7 @@ from dwcp_replica.store import Outcome, Store, StoreLimits
 
 ALICE = Ed25519Signer(b"a" * 32)
 BOB = Ed25519Signer(b"b" * 32)
-ROOT, SESSION, REPLY, EVENT = b"\x00", b"\x01", b"\x02", b"\x13"
+ROOT, SESSION, REPLY = b"\x00", b"\x01", b"\x02"
 """Kinds of records."""
 NOW_MS = 1_700_000_000_000
 
@@ -67,8 +67,8 @@ def envelope(
 
 
 class Driver:
-    def __init__(self, limits: StoreLimits | None = None) -> None:
-        self.store = Store(GENESIS, limits)
+    def __init__(self, limits: StoreLimits | None = None, genesis: EpochRecord = GENESIS) -> None:
+        self.store = Store(genesis, limits)
         self.stamp_ms = NOW_MS
         self._nonce = 0
 

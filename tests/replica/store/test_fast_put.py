@@ -27,7 +27,7 @@ from dwcp_replica.store.records import MemoryRecords
 CLIENT = b"c" * 32
 ANSWER_BYTES = 1 << 20
 KEYS = st.sampled_from([b"a", b"ab", b"b", b"c\0", b"d" * 400])
-PUTS = st.builds(PutRequest, KEYS, st.binary(max_size=20))
+PUTS = st.builds(PutRequest, KEYS, st.binary(max_size=20) | st.just(bytes(1100)))
 SPECIAL = st.one_of(
     st.builds(PutRequest, KEYS, st.just(b""), st.sampled_from([0, 7, 8]), st.booleans()),
     st.builds(PutRequest, KEYS, ignore_value=st.just(value=True)),
@@ -56,13 +56,13 @@ def in_runs(keys: KeyStore, operations: list[KeyOperation]) -> tuple[list[object
     return answers, run
 
 
-@given(OPERATIONS, st.sampled_from([600, 2000, 2**30]))
+@given(OPERATIONS, st.sampled_from([600, 2000, 2**30]), st.sampled_from([1, 2]))
 def test_a_run_of_puts_is_as_good_as_single_ones(
-    operations: list[KeyOperation], quota_bytes: int
+    operations: list[KeyOperation], quota_bytes: int, state_format: int
 ) -> None:
     limits = KeyLimits(quota_bytes=quota_bytes)
     one, other = MemoryRecords(), MemoryRecords()
-    single, running = KeyStore(one, limits), KeyStore(other, limits)
+    single, running = (KeyStore(records, limits, state_format) for records in (one, other))
     for start in range(0, len(operations), 20):
         entry = operations[start : start + 20]
         expected = [single.execute(operation, ANSWER_BYTES, CLIENT)[0] for operation in entry]
