@@ -127,14 +127,16 @@ class Trie:
         return self._put_leaf(place, self._gather(place, counts))
 
     def _update_leaf(self, place: bytes, leaf: bytes | None, changes: list[bytes]) -> _Ref:
-        entries = {} if leaf is None else _entries(leaf)
+        entries = [] if leaf is None else _entries(leaf)
         for change in changes:
-            if len(change) == _PATH_BYTES:
-                entries.pop(change, None)
-            else:
-                entries[change[:_PATH_BYTES]] = change
+            path = change[:_PATH_BYTES]
+            at = bisect_left(entries, path)
+            if at < len(entries) and entries[at].startswith(path):
+                del entries[at]
+            if change != path:
+                entries.insert(at, change)
         if entries or not place:
-            return self._put(place, sorted(entries.values()))
+            return self._put(place, entries)
         if leaf is not None:
             self._nodes.remove(place)
         return _NO_REF
@@ -155,7 +157,7 @@ class Trie:
                 leaf = self._nodes.get(child)
                 assert leaf is not None, "a child that is counted is there"
                 assert is_leaf(leaf), "a node with few records is a leaf"
-                entries += _entries(leaf).values()
+                entries += _entries(leaf)
                 self._nodes.remove(child)
         return entries
 
@@ -187,13 +189,13 @@ def _with_children(
     return bytes(changed)
 
 
-def _entries(leaf: bytes) -> dict[bytes, bytes]:
-    """Split a leaf into its entries, by path and in order."""
-    found: dict[bytes, bytes] = {}
+def _entries(leaf: bytes) -> list[bytes]:
+    """Split a leaf into its entries."""
+    found: list[bytes] = []
     at, size = 1, len(leaf)
     while at < size:
         end = at + 66 + leaf[at + 64] * 256 + leaf[at + 65]
-        found[leaf[at : at + 32]] = leaf[at:end]
+        found.append(leaf[at:end])
         at = end
     return found
 
