@@ -33,9 +33,9 @@ FAR_MS: Final = 50
 """A leader counts as far away if its fastest answer took longer than this. Load also delays
 answers, but rarely the fastest one."""
 LATE: Final = 3
-FULL_ENVELOPE: Final = 96
-FULL_QUERY: Final = 24
-"""With this many callers, a request's fixed cost is less than that of its operations."""
+FULL_ENVELOPE: Final = 320
+FULL_QUERY: Final = 96
+"""With this many callers, a request's fixed cost is well below that of its operations."""
 OVERLAP_MAX: Final = 3
 
 
