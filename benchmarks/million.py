@@ -34,7 +34,8 @@ from replica.harness import Http, Operator, Place, Processes
 FEW = 10_000
 TOGETHER = 64
 TASKS = 16
-PUTS = 40_000
+PUTS = 200_000
+"""About two checkpoints. With less than one, it is a matter of chance whether its cost counts."""
 PAGE = 1000
 MIB = 1024 * 1024
 READY_S = 120.0
