@@ -46,6 +46,7 @@ from dwcp.wire.hello import client_hello
 from dwcp.wire.operations import Operation
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis
+from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Filter, Page, Pull, watched
 
 if TYPE_CHECKING:  # loaded when a program uses them: most never do
@@ -500,7 +501,7 @@ class Client(Calls):
         if session is not None and session != self._claimed:
             self._claimed = session
             for connection in self._connections:
-                connection.send(msgspec.msgpack.encode(ClaimSession(session)))
+                connection.send(msgspec.msgpack.encode(ClaimSession(session, shared=True)))
 
     def _obey(self, out: Output) -> None:
         encoded: tuple[Envelope | Query, bytes] | None = None
@@ -597,7 +598,10 @@ class Client(Calls):
         self._wake()
 
     def _on_message(self, member: int, message: Incoming) -> None:
-        if isinstance(message, Page) or (
+        if isinstance(message, SharedReplies):
+            for reply in message.replies:
+                self._on_message(member, reply)
+        elif isinstance(message, Page) or (
             isinstance(message, _REFUSALS) and self._watches.core.is_mine(member, message.request)
         ):
             self._watches.received(member, message)

@@ -21,6 +21,7 @@ from dwcp.reply_checker import ReplicaMessage
 from dwcp.websocket import Disconnected, ProtocolFault, WebSocket, WrongCertificate
 from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
 from dwcp.wire.hello import ClientHello, ServerHello
+from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
 RECONNECT_MS_MIN: Final = 50
@@ -33,7 +34,7 @@ _draw: Final = random.SystemRandom()
 
 
 _decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
-Incoming = ReplicaMessage | Page
+Incoming = ReplicaMessage | SharedReplies | Page
 """What a replica sends over a connection."""
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
 Said = TypeVar("Said")

@@ -50,6 +50,7 @@ from dwcp.wire.operations import EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
+from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
 from dwcp.wire.signing import Scope, Verifier
 from dwcp.wire.watch import Page, page_signing_bytes
 
@@ -231,6 +232,8 @@ class ReplyChecker:
             return "another-member"
         scope = self._scope(record)
         match said:
+            case SharedReply():
+                message = shared_signing_bytes(scope, said)
             case Reply():
                 message = reply_signing_bytes(scope, said)
             case Committed():
@@ -241,7 +244,7 @@ class ReplyChecker:
                 message = page_signing_bytes(scope, said)
             case Busy() | Rejected():
                 message = refusal_signing_bytes(scope, said, envelope_sig)
-        if not self._verifier.verify(identity, message, said.sig):
+        if message is None or not self._verifier.verify(identity, message, said.sig):
             return "signature"
         return None
 

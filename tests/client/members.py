@@ -28,6 +28,7 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
+from dwcp.wire.shared_replies import SALT_BYTES, SharedReply, sign_together
 from dwcp.wire.signing import digest
 from dwcp.wire.watch import Page, page_signing_bytes
 
@@ -86,6 +87,12 @@ class Members:
         key = self.signers[unsigned.member if signed_by is None else signed_by]
         sig = key.sign(reply_signing_bytes(self.scope, unsigned))
         return msgspec.structs.replace(unsigned, sig=sig)
+
+    def shared(self, reply: Reply) -> SharedReply:
+        """The reply, signed by its member together with one for another request."""
+        other = msgspec.structs.replace(reply, request=bytes(32))
+        salts = [bytes([n]) * SALT_BYTES for n in range(2)]
+        return sign_together(self.scope, self.signers[reply.member], [other, reply], salts)[1]
 
     def busy(self, member: int, envelope: Envelope, wait_ms: int) -> Busy:
         unsigned = Busy(envelope.digest(), wait_ms, 0, member, bytes(64))

@@ -50,6 +50,34 @@ def test_the_answer_comes_with_the_f_plus_first_matching_reply(n: int) -> None:
     assert {reply.member for reply in collected.answer.replies} == {*range(members.f), n - 1}
 
 
+def test_a_reply_with_a_shared_signature_counts_and_convicts_like_any_other() -> None:
+    members = Members()
+    collected = collector(members)
+    lie = members.shared(members.reply(3, REQUEST, content=OTHER))
+    collected.add(3, lie)
+    collected.add(0, members.shared(members.reply(0, REQUEST)))
+    assert collected.answer is None
+    (proof,) = collected.add(1, members.reply(1, REQUEST)).lies
+    assert (collected.answer.results, proof.said) == (OK, (lie,))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"results": OTHER}, {"index": 8}, {"revision": 4}, {"salt": bytes(16)}, {"digests": ()}],
+)
+def test_a_shared_signature_covers_only_the_listed_replies(change: dict[str, object]) -> None:
+    members = Members()
+    changed = msgspec.structs.replace(members.shared(members.reply(0, REQUEST)), **change)
+    assert collector(members).add(0, changed).refused == "signature"
+
+
+def test_a_reply_cannot_be_added_to_the_signed_list() -> None:
+    members = Members()
+    genuine, added = (members.shared(members.reply(0, REQUEST, content=c)) for c in (OK, OTHER))
+    forged = msgspec.structs.replace(added, sig=genuine.sig)
+    assert collector(members).add(0, forged).refused == "signature"
+
+
 def test_view_takes_no_part_in_matching() -> None:
     members = Members()
     collected = collector(members)

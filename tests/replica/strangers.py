@@ -56,6 +56,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.rekey import KeyRequest, NextKey, request_key, show_key, shown_fault
+from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.status import StatusView
 from dwcp.wire.watch import LAST, Page, Pull, WatchEvent, encode_events
 from dwcp_operator.cluster.probe import Answer, Probe, ProbeError, checked_genesis
@@ -93,6 +94,7 @@ def targets(path: Path) -> list[Target]:
         *answers(),
         *bootstrap(path / "test-0"),
         *shown_to_the_operator(),
+        SharedAnswers().target(),
     ]
 
 
@@ -422,6 +424,24 @@ class Answers:
         for frame, member in self.genuine.items():
             core.received(member, self._decode(frame), self.world.now_ms)
         return bool(core.poll(self.world.now_ms).outcomes)
+
+
+class SharedAnswers:
+    """Like Answers, for replies that share a signature and a frame."""
+
+    def __init__(self) -> None:
+        self._answers = answers = Answers("Reply")
+        replies = [decoder_of(Reply)(frame) for frame in answers.genuine]
+        shared = [answers.world.members.shared(reply) for reply in replies]
+        answers.genuine = {encode(reply): reply.member for reply in shared}
+        self._frames = [encode(SharedReplies((reply,))) for reply in shared]
+
+    def target(self) -> Target:
+        judged = taken_or_not(decoder_of(SharedReplies), self.judge)
+        return Target("SharedReplies", self._frames, judged)
+
+    def judge(self, frame: SharedReplies) -> str:
+        return [self._answers.judge(reply) for reply in frame.replies][-1]
 
 
 def proven_answers() -> Target:

@@ -80,10 +80,12 @@ class Batch(Struct, frozen=True, array_like=True):
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
     """Tells a replica that this connection uses a session. It replaces any earlier claim.
 
-    The session's replies then skip the other connections of the same client key.
+    The session's replies then skip the other connections of the same client key. With `shared`,
+    they may come as SharedReplies. Older replicas ignore that field.
     """
 
     session: Count
+    shared: bool = False
 
 
 class Reply(Struct, frozen=True, array_like=True, tag="reply"):

@@ -201,8 +201,8 @@ class ConnectHandler:
         match decode_frame(frame):
             case Envelope() as envelope:
                 service.admit(envelope, answers.answer)
-            case ClaimSession(session):
-                service.replies.claim(client, session, answers)
+            case ClaimSession(session, shared):
+                service.replies.claim(client, session, answers, shared=shared)
             case Query() as query:
                 service.ask(query, answers.answer)
             case Pull() as pull:

@@ -13,6 +13,7 @@ import msgspec
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.query import QueryReply
+from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
 Answer = Reply | Committed | QueryReply | Page | Busy | Rejected
@@ -26,7 +27,7 @@ OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_answer(answer: Answer | SharedReplies) -> bytes:
     """The frame of an answer."""
     return _encoder.encode(answer)
 
@@ -115,6 +116,7 @@ class ReplyRoutes:
         self._waiting: dict[bytes, list[asyncio.Future[Answer]]] = {}
         self._claims: dict[Receiver, tuple[bytes, int]] = {}
         self._claimed: dict[tuple[bytes, int], set[Receiver]] = {}
+        self._sharing: set[Receiver] = set()
         self.connections = 0
 
     @contextmanager
@@ -132,14 +134,17 @@ class ReplyRoutes:
             if not outlets:
                 del self._outlets[client]
 
-    def claim(self, client: bytes, session: int, outlet: Receiver) -> None:
-        """Note which session a connection uses."""
+    def claim(self, client: bytes, session: int, outlet: Receiver, *, shared: bool = False) -> None:
+        """Note which session a connection uses, and whether it understands SharedReplies."""
         self._release(outlet)
+        if shared:
+            self._sharing.add(outlet)
         if session:  # all connections use session 0 to open their own
             self._claims[outlet] = (client, session)
             self._claimed.setdefault((client, session), set()).add(outlet)
 
     def _release(self, outlet: Receiver) -> None:
+        self._sharing.discard(outlet)
         if (claim := self._claims.pop(outlet, None)) is not None:
             self._claimed[claim].remove(outlet)
             if not self._claimed[claim]:
@@ -168,6 +173,17 @@ class ReplyRoutes:
     def wants(self, client: bytes, request: bytes) -> bool:
         """True if anyone waits here for this reply. Otherwise it need not be signed."""
         return client in self._outlets or request in self._waiting
+
+    def may_share(self, client: bytes, session: int, request: bytes) -> bool:
+        """True if everyone who waits for this reply understands SharedReplies."""
+        outlets = self._claimed.get((client, session))
+        return outlets is not None and outlets <= self._sharing and request not in self._waiting
+
+    def deliver_shared(self, client: bytes, session: int, replies: SharedReplies) -> None:
+        """Send a frame of replies for which `may_share` is true."""
+        frame = encode_answer(replies)
+        for outlet in self._claimed[client, session]:
+            outlet.put(frame)
 
     def deliver(self, client: bytes, session: int, reply: Reply | Committed) -> None:
         """Hand a reply to everyone who waits for it."""

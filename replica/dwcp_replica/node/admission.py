@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
@@ -30,6 +31,14 @@ from dwcp.wire.query import (
     query_reply_signing_bytes,
 )
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.shared_replies import (
+    RESULTS_BYTES_MAX,
+    SALT_BYTES,
+    SHARED_MAX,
+    SharedReplies,
+    SharedReply,
+    sign_together,
+)
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
 from dwcp.wire.watch import Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
@@ -193,14 +202,38 @@ class Admission:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these requests."""
+        shared: list[Outcome] = []
         for outcome in outcomes:
             since = self._forget(outcome.request)
             if since is not None:
                 self._metrics.committed(time.monotonic() - since)
-            if self.replies.wants(outcome.client, outcome.request):
+            if len(outcomes) > 1 and self._may_share(outcome):
+                shared.append(outcome)
+            elif self.replies.wants(outcome.client, outcome.request):
                 reply = self._reply(outcome)
                 if reply is not None:
                     self.replies.deliver(outcome.client, outcome.session, reply)
+        for start in range(0, len(shared), SHARED_MAX):
+            self._answer_together(shared[start : start + SHARED_MAX])
+
+    def _may_share(self, outcome: Outcome) -> bool:
+        return (
+            self.genesis.trust != "Crash"  # its replies carry a proof
+            and len(outcome.results) <= RESULTS_BYTES_MAX
+            and self.replies.may_share(outcome.client, outcome.session, outcome.request)
+            and not self._was_removed_before(outcome.index)
+        )
+
+    def _answer_together(self, outcomes: list[Outcome]) -> None:
+        """Sign these replies once, and send one frame for each session."""
+        unsigned = [self._unsigned_reply(outcome) for outcome in outcomes]
+        salts = [secrets.token_bytes(SALT_BYTES) for _ in outcomes]
+        signed = sign_together(self._scope, self._signer, unsigned, salts)
+        by_session: dict[tuple[bytes, int], list[SharedReply]] = {}
+        for outcome, reply in zip(outcomes, signed, strict=True):
+            by_session.setdefault((outcome.client, outcome.session), []).append(reply)
+        for (client, session), replies in by_session.items():
+            self.replies.deliver_shared(client, session, SharedReplies(tuple(replies)))
 
     def _take(
         self,
@@ -308,7 +341,9 @@ class Admission:
         """The answer, with its proof under Crash trust; None if this replica cannot give one."""
         if self._was_removed_before(outcome.index):
             return None
-        reply = self._signed_reply(outcome)
+        reply = self._unsigned_reply(outcome)
+        sig = self._signer.sign(reply_signing_bytes(self._scope, reply))
+        reply = msgspec.structs.replace(reply, sig=sig)
         if self.genesis.trust != "Crash":
             return reply
         proof = self._engine.proof_of(outcome.index)
@@ -324,7 +359,7 @@ class Admission:
             return False
         return index > engine.certified[self._epoch].record.start_index
 
-    def _signed_reply(self, outcome: Outcome) -> Reply:
+    def _unsigned_reply(self, outcome: Outcome) -> Reply:
         reply = Reply(
             request=outcome.request,
             index=outcome.index,
@@ -335,7 +370,4 @@ class Admission:
             member=self.me,
             sig=bytes(SIGNATURE_BYTES),
         )
-        if self._reply_hook is not None:
-            reply = self._reply_hook(reply)
-        sig = self._signer.sign(reply_signing_bytes(self._scope, reply))
-        return msgspec.structs.replace(reply, sig=sig)
+        return reply if self._reply_hook is None else self._reply_hook(reply)

@@ -508,6 +508,13 @@ class Engine:
         if epoch != self._store.record.epoch:
             self._store.enter(self._core.record_of(epoch))
 
+    def _answer(self, outcomes: list[Outcome]) -> None:
+        """Pass on the outcomes together, so that their replies can share a signature."""
+        if outcomes:
+            self._metrics.executed.inc(len(outcomes))
+            self._effects.executed(tuple(outcomes))
+            outcomes.clear()
+
     async def _execute(self, entries: list[Entry]) -> None:
         """Run entries in order; report back at every checkpoint and at the end.
 
@@ -518,12 +525,14 @@ class Engine:
         for entry in entries:
             index = entry.header.index
             self._enter(entry.header.epoch)
+            outcomes: list[Outcome] = []
             for outcome in self._store.steps(index, decode_batch(entry.body)):
-                self._metrics.executed.inc()
-                self._effects.executed((outcome,))
+                outcomes.append(outcome)
                 if time.monotonic() - since_s > EXECUTE_S_MAX:
+                    self._answer(outcomes)
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
+            self._answer(outcomes)
             if self._next is not None:
                 self._begin_next()
             if index % self._store.record.parameters.checkpoint_interval == 0:
