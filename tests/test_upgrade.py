@@ -18,7 +18,9 @@ import psutil
 import pytest
 
 from cli.test_up import QUICKSTART, Local, cluster  # noqa: F401
+from replica.harness import Http, Operator, Processes
 from replica.ports import free_port
+from replica.wait import in_loop
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
@@ -76,14 +78,18 @@ def runs_previous(local: Local, previous: str) -> list[bool]:
     return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
 
 
-def test_the_previous_version_refuses_a_newer_state_format(
-    cluster: Local,  # noqa: F811
-    previous: str,
+@in_loop
+async def test_the_previous_version_refuses_a_newer_state_format(
+    previous: str, tmp_path: Path
 ) -> None:
-    cluster.ok("up", "-f", str(QUICKSTART), "--detach", "--gateway", str(free_port()))
-    old = Local(cluster.root)
-    old.command = ["env", f"PYTHONPATH={previous}", *old.command]
-    assert "start hash does not match" in old.dwcp("get", "colour").stderr
+    with Processes(tmp_path) as processes:
+        processes.start_all()
+        async with Http() as http:
+            await Operator(http, [processes.client]).bootstrap(processes.places)
+        processes.kill(processes.places[0])
+        code, said = processes.run(processes.places[0], PYTHONPATH=previous)
+    assert code != 0
+    assert "start hash does not match" in said
 
 
 @pytest.mark.parametrize("mode", ["Datacenter", "Internet"])

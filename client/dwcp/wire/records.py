@@ -31,7 +31,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 
 CLUSTER_ID_BYTES: Final = 16
 STATE_FORMAT: Final = 2
-"""The format of a new cluster's state. A cluster keeps its format, see `start_hash`."""
+"""The newest format of the state. A cluster keeps its format, see `start_hash`."""
 
 
 class Member(Struct, frozen=True, array_like=True):
@@ -195,11 +195,14 @@ class SignedGenesis(Struct, frozen=True, array_like=True):
     origin: Origin | None = None
 
 
-class Identity(Struct, frozen=True):
+class Identity(Struct, frozen=True, omit_defaults=True):
     """A new replica describes itself before it belongs to a cluster (JSON, bytes in base64).
 
-    `proof` is the replica's signature over these fields. `mac` is an HMAC-SHA256 over the same
+    `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes, with the one-time token that the replica's creator gave it as the key.
+
+    `state_format` is the newest one that the replica knows. Neither covers it, so that older
+    operators can check them. A forged value can only select a slower format, or a refused one.
     """
 
     name: str
@@ -207,6 +210,7 @@ class Identity(Struct, frozen=True):
     certificate: Hash
     proof: Signature
     mac: Hash
+    state_format: Annotated[int, Meta(ge=1)] = 1
 
     def claim(self) -> bytes:
         """The bytes that `proof` and `mac` cover."""
