@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Coroutine
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ from compare.loads import Figure, Ran, measured
 from compare.systems import Comet, Dwcp, Etcd, System
 
 CLIENTS = (1, 64, 256, 1000)
+SYSTEMS = ("DWCP gateway", "etcd", "DWCP Datacenter", "DWCP Internet", "CometBFT")
+"""Each system is next to the one that it is compared with."""
 GATEWAY_LOADS = {
     "linearizable reads": (64, 256),
     "serializable reads": (64, 256),
@@ -103,18 +106,18 @@ class Comparison:
 
     async def round(self, number: int) -> None:
         """Run all loads once. The order of the systems is reversed in every other round."""
-        names = list(self.systems)
         for clients in CLIENTS:
-            for name in names if number % 2 else reversed(names):
+            for name in SYSTEMS if number % 2 else reversed(SYSTEMS):
                 await self.puts(name, clients)
         both = [("etcd", self.etcd.endpoints[0]), ("DWCP gateway", self.served.gateway)]
-        for name, endpoint in both if number % 2 else reversed(both):
-            for load, counts in GATEWAY_LOADS.items():
-                for clients in counts:
-                    await self.load(name, load, clients, self._etcd(endpoint, load, clients))
-            for watchers in (0, loads.WATCHERS):
-                work = loads.watched(endpoint, watchers, self.seconds)
-                await self.load(name, f"puts with {watchers} watchers", 1, work)
+        both = both if number % 2 else both[::-1]
+        # A machine's speed drifts within seconds, so the loads of a ratio follow each other.
+        for load, counts in GATEWAY_LOADS.items():
+            for clients, (name, endpoint) in product(counts, both):
+                await self.load(name, load, clients, self._etcd(endpoint, load, clients))
+        for (name, endpoint), watchers in product(both, (0, loads.WATCHERS)):
+            work = loads.watched(endpoint, watchers, self.seconds)
+            await self.load(name, f"puts with {watchers} watchers", 1, work)
         await self._processes()
         await self._folded()
 
@@ -176,8 +179,8 @@ async def compare(options: argparse.Namespace, place: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of a load")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=3.0, help="of a load")
     parser.add_argument(
         "--minutes", type=float, default=20.0, help="start no round that would end later than this"
     )
