@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -74,7 +74,7 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
     return answer.client
 
 
-async def greet(service: ClientService, socket: FrameSocket, *, traces: bool = False) -> bytes:
+async def _greet(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
     """Authenticate the client and return its key. Raises HelloError."""
     hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity, traces)
     socket.send(msgspec.msgpack.encode(hello))
@@ -88,6 +88,28 @@ async def greet(service: ClientService, socket: FrameSocket, *, traces: bool = F
         too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
         raise HelloError("hello-oversize" if too_large else "hello-missing") from None
     return check_hello(service, hello, frame)
+
+
+async def serve_client(
+    service: ClientService,
+    socket: FrameSocket,
+    metrics: ReplicaMetrics,
+    serve: Callable[[bytes], Awaitable[None]],
+    *,
+    traces: bool = False,
+) -> None:
+    """Authenticate the client, call `serve` with its key, and close the socket. Counts faults."""
+    try:
+        await serve(await _greet(service, socket, traces=traces))
+    except HelloError as refused:
+        metrics.rejected.labels(refused.reason).inc()
+        await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
+    except FrameError as error:
+        too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
+        metrics.rejected.labels(TOO_LARGE[0] if too_large else error.reason).inc()
+        await socket.close(error.code, error.reason.encode())
+    finally:
+        socket.abort()
 
 
 class _Answers:
@@ -165,23 +187,16 @@ class ConnectHandler:
             return response
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)
+        serve = partial(self._serve, service, request, socket)
         try:
-            client = await greet(service, socket, traces=self._on_trace is not None)
-            await self._serve(service, client, request, socket)
-        except HelloError as refused:
-            self._metrics.rejected.labels(refused.reason).inc()
-            await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
-        except FrameError as error:
-            too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
-            self._metrics.rejected.labels(TOO_LARGE[0] if too_large else error.reason).inc()
-            await socket.close(error.code, error.reason.encode())
+            traces = self._on_trace is not None
+            await serve_client(service, socket, self._metrics, serve, traces=traces)
         finally:
             self._sockets.discard(socket)
-            socket.abort()
         return response
 
     async def _serve(
-        self, service: ClientService, client: bytes, request: web.Request, socket: FrameSocket
+        self, service: ClientService, request: web.Request, socket: FrameSocket, client: bytes
     ) -> None:
         answers = _Answers(socket, partial(self._drop, request))
         with service.replies.connected(client, answers):

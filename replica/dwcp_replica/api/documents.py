@@ -39,13 +39,13 @@ from dwcp.wire.gossip import (
     encode_gossip,
     read_token,
 )
-from dwcp_replica.api.connect import HEARTBEAT_S, HelloError, greet
+from dwcp_replica.api.connect import HEARTBEAT_S, serve_client
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import DocumentService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, DismissedError, Outlet
-from dwcp_replica.frames import FrameError, FrameSocket
+from dwcp_replica.frames import FrameSocket
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 CONNECTIONS_MAX: Final = 1024
@@ -137,21 +137,15 @@ class DocumentsHandler:
             return response
         socket = FrameSocket(request.transport, FRAME_BYTES_MAX, HEARTBEAT_S)
         self._sockets.add(socket)
+        serve = partial(self._serve, documents, request, socket)
         try:
-            client = await greet(service, socket)
-            await self._serve(documents, client, request, socket)
-        except HelloError as refused:
-            self._metrics.rejected.labels(refused.reason).inc()
-            await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
-        except FrameError as error:
-            await socket.close(error.code, error.reason.encode())
+            await serve_client(service, socket, self._metrics, serve)
         finally:
             self._sockets.discard(socket)
-            socket.abort()
         return response
 
     async def _serve(
-        self, documents: DocumentService, client: bytes, request: web.Request, socket: FrameSocket
+        self, documents: DocumentService, request: web.Request, socket: FrameSocket, client: bytes
     ) -> None:
         outlet = _Outlet(partial(self._drop, request))
         link = documents.join(outlet)
