@@ -72,6 +72,19 @@ async def test_an_outlet_counts_bytes_too(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @in_loop
+async def test_a_reply_is_shared_only_if_all_who_wait_understand_that() -> None:
+    replies, new, old = ReplyRoutes(), Outlet(pytest.fail), Outlet(pytest.fail)
+    with replies.connected(b"a", new), replies.connected(b"a", old):
+        assert not replies.may_share(b"a", 1, REPLY.request)
+        replies.claim(b"a", 1, new, shared=True)
+        assert replies.may_share(b"a", 1, REPLY.request)
+        with replies.waiting(REPLY.request):
+            assert not replies.may_share(b"a", 1, REPLY.request)
+        replies.claim(b"a", 1, old)
+        assert not replies.may_share(b"a", 1, REPLY.request)
+
+
+@in_loop
 async def test_a_claim_ends_with_its_connection() -> None:
     replies, stays, leaves = ReplyRoutes(), Outlet(pytest.fail), Outlet(pytest.fail)
     with replies.connected(b"a", stays):

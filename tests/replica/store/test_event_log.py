@@ -26,13 +26,14 @@ EVERYTHING = (b"\0", b"\0")
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 PUTS = st.builds(PutRequest, KEYS, st.sampled_from([b"", b"v", bytes(SHARED_BYTES_MAX)]))
 RUNS = st.tuples(st.lists(PUTS, min_size=1, max_size=3), st.integers(1, BLOCK_REVISIONS))
+TWO_PUTS = TxnRequest(success=(PutRequest(b"a"), PutRequest(b"b")))
 TOO_LARGE = TxnRequest(success=(PutRequest(b"a", bytes(ANSWER_BYTES)), RangeRequest(b"a")))
 """Its put is undone."""
 STEPS = st.one_of(
     RUNS.map(lambda run: run[0] * run[1]),
     PUTS,
     st.builds(DeleteRangeRequest, KEYS, st.sampled_from([b"", b"\0"])),
-    st.just(TxnRequest(success=(PutRequest(b"a"), PutRequest(b"b")))),
+    st.just(TWO_PUTS),
     st.just(TOO_LARGE),
     st.builds(CompactionRequest, st.integers(1, 5 * BLOCK_REVISIONS)),
     st.integers(1, 2 * BLOCK_REVISIONS),
@@ -80,6 +81,15 @@ def test_both_formats_give_the_same_answers(
     for step in later:
         assert take(new, step) == take(old, step)
     assert seen(new, start, end) == seen(old, start, end)
+
+    for store in (old, new):
+        take(store, TWO_PUTS)
+        take(store, CompactionRequest(store.revision))
+        while store.keys.has_garbage:
+            store.keys.collect(7)
+    last = old.revision
+    assert [position for position, _ in new.keys.events((0, 0), last + 1)] == [(last, 0), (last, 1)]
+    assert seen(new, (0, 0), last + 1) == seen(old, (0, 0), last + 1)
 
 
 def test_small_puts_share_records_until_they_are_compacted() -> None:
