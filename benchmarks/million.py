@@ -35,7 +35,7 @@ FEW = 10_000
 TOGETHER = 64
 TASKS = 16
 PUTS = 200_000
-"""About two checkpoints. With less than one, it is a matter of chance whether its cost counts."""
+"""Enough for about two checkpoints, so that every run includes their cost."""
 PAGE = 1000
 MIB = 1024 * 1024
 READY_S = 120.0

@@ -111,7 +111,7 @@ class Comparison:
                 await self.puts(name, clients)
         both = [("etcd", self.etcd.endpoints[0]), ("DWCP gateway", self.served.gateway)]
         both = both if number % 2 else both[::-1]
-        # A machine's speed drifts within seconds, so the loads of a ratio follow each other.
+        # A machine's speed drifts within seconds, so loads that we compare follow each other.
         for load, counts in GATEWAY_LOADS.items():
             for clients, (name, endpoint) in product(counts, both):
                 await self.load(name, load, clients, self._etcd(endpoint, load, clients))

@@ -35,7 +35,7 @@ answers, but rarely the fastest one."""
 LATE: Final = 3
 FULL_ENVELOPE: Final = 320
 FULL_QUERY: Final = 96
-"""With this many callers, a request's fixed cost is well below that of its operations."""
+"""With this many callers, a request's overhead is small beside the cost of its operations."""
 OVERLAP_MAX: Final = 3
 
 

@@ -18,7 +18,7 @@ from dwcp.reply_checker import ReplyChecker
 from dwcp.wire.envelope import ClaimSession, Envelope, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
-from dwcp.wire.shared_replies import RESULTS_BYTES_MAX, SHARED_MAX, SharedReplies
+from dwcp.wire.shared_replies import RESULTS_BYTES_MAX, SHARED_REPLIES_MAX, SharedReplies
 from dwcp_replica.core.effects import Submit
 from replica.harness import PATIENT, RawClient, Tasks
 from replica.test_lone_write import Counts
@@ -68,7 +68,7 @@ def raft(directory: Path) -> Tasks:
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replica answers before each pause, so a slow machine would split the replies."""
+    """The engine answers whenever it yields, so a slow machine would split the replies."""
     monkeypatch.setattr("dwcp_replica.node.engine.EXECUTE_S_MAX", 60.0)
 
 
@@ -100,23 +100,25 @@ async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
         ((client, socket),) = await open_sessions(cluster, stack, shared=[True])
-        order(cluster, [client.put(b"k") for _ in range(1 + SHARED_MAX + 2)])
+        order(cluster, [client.put(b"k") for _ in range(1 + SHARED_REPLIES_MAX + 2)])
         _, full, rest = await receive(socket, 3)
-        assert [len(frame.replies) for frame in (full, rest)] == [SHARED_MAX, 2]
+        assert [len(frame.replies) for frame in (full, rest)] == [SHARED_REPLIES_MAX, 2]
 
 
 @in_loop
 async def test_a_client_needs_fewer_frames_than_envelopes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unfolded = Limits(in_flight_max=SHARED_MAX, envelope_operations_max=1, apart_ms=0)
+    unfolded = Limits(in_flight_max=SHARED_REPLIES_MAX, envelope_operations_max=1, apart_ms=0)
     async with raft(tmp_path) as cluster:
         await cluster.bootstrap(PATIENT)
         async with Client.connect(cluster.genesis, cluster.client, limits=unfolded) as client:
             await until(lambda: all(client.connected.values()), what="all are connected")
             await client.put("k", "v")
             counts = Counts(monkeypatch)
-            await asyncio.gather(*(client.put(f"k{n}", "v") for n in range(SHARED_MAX)))
-            assert client.envelopes == 1 + SHARED_MAX
-            assert counts.now["replies"] < SHARED_MAX, "it would be at least twice as many"
+            await asyncio.gather(*(client.put(f"k{n}", "v") for n in range(SHARED_REPLIES_MAX)))
+            assert client.envelopes == 1 + SHARED_REPLIES_MAX
+            assert counts.now["replies"] < SHARED_REPLIES_MAX, (
+                "unshared, there would be twice as many"
+            )
             assert not client.liars

@@ -47,7 +47,7 @@ MESSAGE_BYTES: Final = 262_144
 """The maximum size of the operations in one message. A larger operation is sent alone."""
 MESSAGE_OPERATIONS: Final = 1024
 OPERATION_OVERHEAD_BYTES: Final = 128
-SHARED_MAX: Final = 64
+SHARED_REPLIES_MAX: Final = 64
 FLIGHTS_MAX: Final = 256
 PUSH_MAX: Final = 64
 """The maximum number of new operations that are sent without being asked for.
@@ -248,7 +248,7 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
         state.queue = deque(number for number in lacking if number not in flying)
     # The peer has all operations that it named, and their predecessors. The newest cover the most.
     shared = {graph.numbers[name] for name in (*known, *state.shared) if name in graph}
-    newest = sorted(shared, reverse=True)[:SHARED_MAX]
+    newest = sorted(shared, reverse=True)[:SHARED_REPLIES_MAX]
     state.shared = [graph.hashes[number] for number in newest]
     state.looked_at = len(graph)
     state.from_them.clear()

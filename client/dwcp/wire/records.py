@@ -201,8 +201,9 @@ class Identity(Struct, frozen=True, omit_defaults=True):
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes, with the one-time token that the replica's creator gave it as the key.
 
-    `state_format` is the newest one that the replica knows. Neither covers it, so that older
-    operators can check them. A forged value can only select a slower format, or a refused one.
+    `state_format` is the newest state format that the replica supports. `proof` and `mac` don't
+    cover it, so that older operators can still verify them. An attacker who changes it can only
+    make the cluster use a slower format, or make the replica refuse the genesis.
     """
 
     name: str
@@ -220,15 +221,15 @@ class Identity(Struct, frozen=True, omit_defaults=True):
 def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
     """h(0): the hash at which the log of a new cluster starts.
 
-    It covers the format of the state. So a version that doesn't know the format refuses the
-    genesis, and never misreads the state. It would ignore a new field of the record.
+    The hash includes the state format, so older versions refuse the genesis instead of misreading
+    the state. A new field of the record would change the encoding of existing records.
     """
-    named = () if state_format == 1 else (bytes((state_format,)),)
-    return digest("start", cluster_id, *named)
+    format_part = () if state_format == 1 else (bytes((state_format,)),)  # 1 keeps its old hash
+    return digest("start", cluster_id, *format_part)
 
 
 def state_format_of(genesis: EpochRecord) -> int | None:
-    """The format of a cluster's state, or None if this version knows none with its start hash."""
+    """The cluster's state format, or None if this version doesn't support it."""
     known = range(1, STATE_FORMAT + 1)
     return next((n for n in known if start_hash(genesis.cluster_id, n) == genesis.start_hash), None)
 
@@ -264,8 +265,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return "a genesis record must not follow another record, except its own origin"
     if state_format_of(record) is None:
         return (
-            "the genesis record's start hash does not match its cluster id: if a newer version "
-            "of DWCP created the cluster, use that version"
+            "the cluster's state format is too new for this version of DWCP: upgrade it. Otherwise "
+            "the genesis is damaged, because its start hash does not match its cluster id"
         )
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"

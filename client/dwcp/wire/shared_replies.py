@@ -1,8 +1,8 @@
 """Replies that share one signature, and one frame for each session.
 
-A replica signs the list of the replies' digests. Each reply contains that list, so a client can
-check it, and show it as proof of a lie, without the other replies. Clients ask for this form with
-`ClaimSession`.
+A replica signs the list of the replies' digests. Each reply includes that list. A client can
+therefore verify one reply, or use it as evidence, without the others. Clients ask for this form
+with `ClaimSession`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from dwcp.wire.envelope import Reply, reply_signing_bytes
 from dwcp.wire.signing import Hash, Scope, Signer, digest
 
-SHARED_MAX: Final = 32
+SHARED_REPLIES_MAX: Final = 32
 SALT_BYTES: Final = 16
 RESULTS_BYTES_MAX: Final = 64 * 1024
 """A reply with larger results is signed and sent alone, so that frames stay small."""
@@ -24,24 +24,24 @@ RESULTS_BYTES_MAX: Final = 64 * 1024
 class SharedReply(Reply, frozen=True, array_like=True, tag="shared-reply"):
     """A reply whose signature covers `digests`, one of which is its own.
 
-    The random `salt` is part of that digest. Without it, other clients could test guesses about the
-    request and its results.
+    That digest includes a random `salt`. Otherwise other clients, who see the digest, could confirm
+    a guess of the request and its results.
     """
 
     salt: Annotated[bytes, Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
-    digests: Annotated[tuple[Hash, ...], Meta(max_length=SHARED_MAX)]
+    digests: Annotated[tuple[Hash, ...], Meta(max_length=SHARED_REPLIES_MAX)]
 
 
 class SharedReplies(Struct, frozen=True, array_like=True, tag="shared-replies"):
     """One frame with all replies for a session that have the same signature."""
 
-    replies: Annotated[tuple[SharedReply, ...], Meta(min_length=1, max_length=SHARED_MAX)]
+    replies: Annotated[tuple[SharedReply, ...], Meta(min_length=1, max_length=SHARED_REPLIES_MAX)]
 
 
 def sign_together(
     scope: Scope, signer: Signer, replies: Sequence[Reply], salts: Sequence[bytes]
 ) -> list[SharedReply]:
-    """Sign up to SHARED_MAX replies at once. Each has a salt of SALT_BYTES random bytes."""
+    """Sign up to SHARED_REPLIES_MAX replies at once. Each has a salt of SALT_BYTES random bytes."""
     salted = list(zip(replies, salts, strict=True))
     digests = tuple([_digest(scope, reply, salt) for reply, salt in salted])
     sig = signer.sign(_signing_bytes(scope, digests))

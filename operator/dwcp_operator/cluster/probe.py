@@ -200,7 +200,7 @@ class Probe:
     ) -> Answer:
         try:
             # TLS is not verified: a signature, proof or MAC authenticates each answer, and the
-            # certificate of a waiting member is not known yet
+            # certificate of a waiting member is not known yet. See Identity for the one exception.
             async with self._http.request(
                 method, self._url + path, data=data, headers=headers, timeout=TIMEOUT, ssl=False
             ) as response:

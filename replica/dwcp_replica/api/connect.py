@@ -98,7 +98,7 @@ async def serve_client(
     *,
     traces: bool = False,
 ) -> None:
-    """Authenticate the client, call `serve` with its key, and close the socket. Counts faults."""
+    """Authenticate the client, call `serve` with its key, and close the socket."""
     try:
         await serve(await _greet(service, socket, traces=traces))
     except HelloError as refused:

@@ -94,9 +94,9 @@ def path_of(key: bytes) -> bytes:
 def paths_of(keys: Iterable[bytes]) -> list[bytes]:
     """The paths of records: 32 bytes each.
 
-    A path is the SHA-256 of the key, except for events. Up to eight consecutive events have the
-    same first half of their paths, so they are in the same leaf. This saves work, because events
-    are added and deleted in order. Eight of them always fit into one leaf.
+    A path is the SHA-256 of the key, except for events that have their own record. Up to eight
+    consecutive ones have the same first half of their paths, so they are in the same leaf. This
+    saves work, because events are added and deleted in order. Eight always fit into one leaf.
     """
     paths: list[bytes] = []
     run = half = b""

@@ -34,7 +34,7 @@ from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.shared_replies import (
     RESULTS_BYTES_MAX,
     SALT_BYTES,
-    SHARED_MAX,
+    SHARED_REPLIES_MAX,
     SharedReplies,
     SharedReply,
     sign_together,
@@ -213,12 +213,12 @@ class Admission:
                 reply = self._reply(outcome)
                 if reply is not None:
                     self.replies.deliver(outcome.client, outcome.session, reply)
-        for start in range(0, len(shared), SHARED_MAX):
-            self._answer_together(shared[start : start + SHARED_MAX])
+        for start in range(0, len(shared), SHARED_REPLIES_MAX):
+            self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
 
     def _may_share(self, outcome: Outcome) -> bool:
         return (
-            self.genesis.trust != "Crash"  # its replies carry a proof
+            self.genesis.trust != "Crash"  # there, each reply carries its own proof
             and len(outcome.results) <= RESULTS_BYTES_MAX
             and self.replies.may_share(outcome.client, outcome.session, outcome.request)
             and not self._was_removed_before(outcome.index)

@@ -508,7 +508,7 @@ class Engine:
         if epoch != self._store.record.epoch:
             self._store.enter(self._core.record_of(epoch))
 
-    def _answer(self, outcomes: list[Outcome]) -> None:
+    def _flush_outcomes(self, outcomes: list[Outcome]) -> None:
         """Pass on the outcomes together, so that their replies can share a signature."""
         if outcomes:
             self._metrics.executed.inc(len(outcomes))
@@ -529,10 +529,10 @@ class Engine:
             for outcome in self._store.steps(index, decode_batch(entry.body)):
                 outcomes.append(outcome)
                 if time.monotonic() - since_s > EXECUTE_S_MAX:
-                    self._answer(outcomes)
+                    self._flush_outcomes(outcomes)
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
-            self._answer(outcomes)
+            self._flush_outcomes(outcomes)
             if self._next is not None:
                 self._begin_next()
             if index % self._store.record.parameters.checkpoint_interval == 0:

@@ -2,8 +2,8 @@
 
 The state is a set of records (key, value). They are stored in a trie with 16 children per node. A
 record's path is the SHA-256 of its key, read as 64 hexadecimal digits (core/trie.py has an
-exception for events). A node with at most `LEAF_RECORDS_MAX` records below it is a leaf. The shape
-of the trie therefore depends only on the set of records, and equal states have equal digests,
+exception for some events). A node with at most `LEAF_RECORDS_MAX` records below it is a leaf. The
+shape of the trie therefore depends only on the set of records, and equal states have equal digests,
 whatever happened before.
 
 The hash of a leaf covers its (path, value hash) pairs in ascending order, and the hash of an inner
@@ -133,7 +133,7 @@ class Trie:
             at = bisect_left(entries, path)
             if at < len(entries) and entries[at].startswith(path):
                 del entries[at]
-            if change != path:
+            if len(change) > _PATH_BYTES:  # a path alone removes the record
                 entries.insert(at, change)
         if entries or not place:
             return self._put(place, entries)

@@ -38,7 +38,7 @@ _decode_event = decoder(Event)
 def put_run(
     head: KeyHead,
     records: UndoRecords,
-    log: EventLog,
+    event_log: EventLog,
     index: KeyIndex,
     operations: Iterable[Operation],
     free_bytes: int,
@@ -54,10 +54,12 @@ def put_run(
     """
     get, written = records.get, dict[bytes, bytes]()
     revision, history, done = head.revision, head.history, []
-    first, events, left_bytes = revision + 1, list[bytes](), free_bytes
+    first = revision + 1
+    events: list[bytes] = []
+    left_bytes = free_bytes
 
     def event_at(revision: int, sub: int) -> bytes | None:
-        return events[revision - first] if revision >= first else log.get(revision, sub)
+        return events[revision - first] if revision >= first else event_log.get(revision, sub)
 
     for put in operations:
         if type(put) is not PutRequest or put.lease or put.prev_kv:
@@ -97,7 +99,7 @@ def put_run(
     if done:
         head.revision, head.history = head.revision + len(done), history
         head.stored_bytes += free_bytes - left_bytes
-        records.update(written | log.records_for(first, events))
+        records.update(written | event_log.records_for(first, events))
         index.keep()
     return done
 

@@ -153,7 +153,7 @@ def unsigned(data: bytes) -> int:
 event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
 """The record key of an event, from its revision and its position in it."""
 block_key: Final[Callable[[int], bytes]] = partial(struct.Struct(">2sQ").pack, EVENT + b"\xff")
-"""The record key of a block of events, from its number. No revision begins with the byte 255."""
+"""The record key of a block of events, from its number. It sorts after all event keys."""
 
 
 def event_place(key: bytes) -> tuple[int, int]:

@@ -167,7 +167,7 @@ class Mvcc:
         self._records = records
         self._quota_bytes = quota_bytes
         self._sub = 0
-        self._log = EventLog(records, state_format)
+        self._event_log = EventLog(records, state_format)
         self._index = KeyIndex(records)
         self._written: set[bytes] | None = None
 
@@ -218,7 +218,9 @@ class Mvcc:
         if self.head.full or self.head.raised:
             return 0
         free_bytes = self._quota_bytes - self.head.stored_bytes
-        keys = put_run(self.head, self._records, self._log, self._index, operations, free_bytes)
+        keys = put_run(
+            self.head, self._records, self._event_log, self._index, operations, free_bytes
+        )
         if self._written is not None:
             self._written.update(keys)
         return len(keys)
@@ -359,7 +361,7 @@ class Mvcc:
         if not self.has_garbage:
             return 0
         compacted = self.head.compacted
-        found = list(islice(self._log.scan(self.head.collected, compacted + 1), events_max))
+        found = list(islice(self._event_log.scan(self.head.collected, compacted + 1), events_max))
         self.head.collected = (compacted + 1, 0)
         if len(found) == events_max:
             revision, sub = found[-1][0]
@@ -374,11 +376,11 @@ class Mvcc:
                 self.head.stored_bytes -= _version_bytes(event.key, event.previous.value)
                 stripped = structs.replace(event, previous=None, earlier=None, jump=None)
                 changes[position] = encode(stripped)
-        self._log.replace(changes)
+        self._event_log.replace(changes)
         return len(found)
 
     def _forget(self, position: Position, event: Event) -> None:
-        """Free what belongs to an event that is being deleted."""
+        """Release the quota of an event that is being deleted, and the tombstone of its key."""
         if event.previous is not None:
             self.head.stored_bytes -= _version_bytes(event.key, event.previous.value)
         if event.deleted:
@@ -394,7 +396,7 @@ class Mvcc:
 
     def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]:
         """Return the remaining events from a position on, up to (not including) revision `end`."""
-        for position, data in self._log.scan(start, end):
+        for position, data in self._event_log.scan(start, end):
             self.looked_at += len(data) // BYTES_PER_KEY
             yield position, _decode_event(data)
 
@@ -418,7 +420,7 @@ class Mvcc:
         previous = None if live is None else live.now
         revision = self.head.revision + 1
         place = (revision, self._sub, 0 if tip is None else tip.place[2] + 1)
-        new_tip = Tip(place, *jumps(tip, self._log.get))
+        new_tip = Tip(place, *jumps(tip, self._event_log.get))
         event = Event(
             key=key,
             deleted=now is None,
@@ -428,7 +430,7 @@ class Mvcc:
             history=b"" if self._sub else self.head.history,
         )
         records = self._records
-        self._log.append(revision, self._sub, encode(event))
+        self._event_log.append(revision, self._sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
             self._index.removed(LIVE + key)
@@ -460,7 +462,7 @@ class Mvcc:
         return None if data is None else _decode_dead(data)
 
     def _event(self, place: Position | Place) -> Event:
-        data = self._log.get(place[0], place[1])
+        data = self._event_log.get(place[0], place[1])
         assert data is not None, f"the event at {place} is not compacted"
         self.looked_at += len(data) // BYTES_PER_KEY
         return _decode_event(data)

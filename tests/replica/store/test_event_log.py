@@ -17,18 +17,18 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp_replica.store import KeyStore
-from dwcp_replica.store.event_log import BLOCK_REVISIONS, SHARED_BYTES_MAX
+from dwcp_replica.store.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_REVISIONS
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import MemoryRecords
 
 ANSWER_BYTES = 1 << 20
 EVERYTHING = (b"\0", b"\0")
 KEYS = st.sampled_from([b"a", b"b", b"c"])
-PUTS = st.builds(PutRequest, KEYS, st.sampled_from([b"", b"v", bytes(SHARED_BYTES_MAX)]))
+PUTS = st.builds(PutRequest, KEYS, st.sampled_from([b"", b"v", bytes(BLOCK_EVENT_BYTES_MAX)]))
 RUNS = st.tuples(st.lists(PUTS, min_size=1, max_size=3), st.integers(1, BLOCK_REVISIONS))
 TWO_PUTS = TxnRequest(success=(PutRequest(b"a"), PutRequest(b"b")))
 TOO_LARGE = TxnRequest(success=(PutRequest(b"a", bytes(ANSWER_BYTES)), RangeRequest(b"a")))
-"""Its put is undone."""
+"""The answer is too large, so the put is undone."""
 STEPS = st.one_of(
     RUNS.map(lambda run: run[0] * run[1]),
     PUTS,
@@ -108,7 +108,7 @@ def test_small_puts_share_records_until_they_are_compacted() -> None:
 
 
 def test_large_events_have_their_own_records() -> None:
-    """An event holds the value that its put replaced, so the first one is small."""
+    """The first event has no previous value, so it is in a block. The other 99 are not."""
     records = MemoryRecords()
-    take(KeyStore(records), [PutRequest(b"k", bytes(SHARED_BYTES_MAX))] * 100)
+    take(KeyStore(records), [PutRequest(b"k", bytes(BLOCK_EVENT_BYTES_MAX))] * 100)
     assert event_records(records) == 100
