@@ -15,7 +15,7 @@ from dwcp.connection import Incoming
 from dwcp.identity import Ed25519Verifier
 from dwcp.operation_queue import Limits
 from dwcp.reply_checker import ReplyChecker
-from dwcp.wire.envelope import ClaimSession, Envelope, Reply
+from dwcp.wire.envelope import ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.shared_replies import RESULTS_BYTES_MAX, SHARED_REPLIES_MAX, SharedReplies
@@ -103,6 +103,28 @@ async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
         order(cluster, [client.put(b"k") for _ in range(1 + SHARED_REPLIES_MAX + 2)])
         _, full, rest = await receive(socket, 3)
         assert [len(frame.replies) for frame in (full, rest)] == [SHARED_REPLIES_MAX, 2]
+
+
+@in_loop
+async def test_a_removed_member_shares_no_replies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Fast reads rely on that, see Admission._was_removed_before."""
+    async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
+        await cluster.bootstrap(PATIENT)
+        ((client, socket),) = await open_sessions(cluster, stack, shared=[True])
+        leader = cluster.running[cluster.places[0].name].running
+        removed_after = leader.store.applied_index + 1
+        monkeypatch.setattr(
+            leader.admission, "_was_removed_before", lambda index: index > removed_after
+        )
+        puts = [client.put(b"k") for _ in range(3)]
+        order(cluster, puts)
+        await until(lambda: leader.store.applied_index > removed_after, what="all is executed")
+        await socket.send_bytes(b"not a message")
+        before, after = await receive(socket, 2)
+        assert before.request == puts[0].digest()
+        assert isinstance(after, Rejected), "nothing came in between"
 
 
 @in_loop
