@@ -297,6 +297,8 @@ class Story:
         liar = names[(names.index(primary) + 1) % len(names)]
         self.cluster.lie(liar)
         await self._restarted(liar, self.cluster.stop_member(liar, signal.SIGTERM))
+        # Once it leads, the liar is replaced within seconds, maybe before the client reconnects.
+        await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         before = await self.cluster.status()
         reads, at = self.load.reads, time.monotonic()
         pid = self.cluster.stop_member(str(before.primary), signal.SIGTERM)
@@ -304,7 +306,6 @@ class Story:
         pause_ms = self.load.longest_pause_ms(at)
         self._row("hand-over", f"{before.primary} (SIGTERM) to {liar}; pause {pause_ms} ms")
         evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
-        await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         after = await wait_for(f"{liar} no longer leads", lambda: self._led_by_another(liar))
         await self._writes(50, time.monotonic())
         await self._restarted(str(before.primary), pid)
@@ -409,8 +410,9 @@ def _tear_down(cluster: DemoCluster) -> str | None:
 
 
 def _print_failure(root: Path, failure: str, file: Path) -> None:
-    click.echo(f"\nThe demo failed: {failure}\n", err=True)
+    """Print the logs first, so that the reason stays on the screen."""
     for path in (root / "supervisor.log", *sorted((root / "logs").glob("*.log"))):
         click.echo(f"--- {path.name}", err=True)
         click.echo("\n".join(last_lines(path, 12)), err=True)
     click.echo(f"\nRepeat it: dwcp demo --file {file}", err=True)
+    click.echo(f"The demo failed: {failure.strip()}", err=True)

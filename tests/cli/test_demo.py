@@ -13,11 +13,31 @@ import pytest
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
 ROOT = Path(__file__).parents[2]
+SLOW_TO_RECONNECT = """
+import asyncio
+from dwcp import connection
+from dwcp_cli import main
+
+talk = connection.Connection._talk
+
+async def talk_then_pause(self):
+    try:
+        await talk(self)
+    except (OSError, connection.Disconnected):
+        if self.up and self.member == 2:
+            self._change(up=False)
+            await asyncio.sleep(8)
+        raise
+
+connection.Connection._talk = talk_then_pause
+main()
+"""
+"""The command, with a client that is late to reconnect to the member that will lie."""
 
 
 def run_demo(temporary: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-c", "from dwcp_cli import main; main()", "demo", *arguments],
+        [sys.executable, "-c", SLOW_TO_RECONNECT, "demo", *arguments],
         capture_output=True,
         text=True,
         timeout=150,
@@ -59,13 +79,13 @@ def test_the_demo_shows_what_it_says_and_leaves_nothing(tmp_path: Path) -> None:
     assert left_running(tmp_path) == []
 
 
-def test_a_failing_demo_says_how_to_repeat_it(tmp_path: Path) -> None:
+def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path: Path) -> None:
     manifest = tmp_path / "bad.yaml"
     manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "5"))
     temporary = tmp_path / "t"
     temporary.mkdir()
     done = run_demo(temporary, "--file", str(manifest))
     assert done.returncode == 1
-    assert "spec.replicas=5 is not 3f+1: use 4 or 7" in done.stderr
+    assert "spec.replicas=5 is not 3f+1: use 4 or 7" in done.stderr.splitlines()[-1]
     assert f"Repeat it: dwcp demo --file {manifest}" in done.stderr
     assert list(temporary.iterdir()) == []
