@@ -9,10 +9,10 @@ from msgspec import Struct, field
 
 from dwcp.errors import FAILED_PRECONDITION, INVALID_ARGUMENT, PERMISSION_DENIED
 from dwcp.operation_queue import Group
-from dwcp.outcomes import Answered, Declined, TicketOutcome, TicketProgress, writes
+from dwcp.outcomes import Answered, Declined, TicketOutcome, TicketProgress, Unknown, writes
 from dwcp.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import Result
+from dwcp.wire.operations import Deferred, Result
 from dwcp.wire.query import Query
 
 NEVER_EXECUTED: Final = {
@@ -79,14 +79,28 @@ def declined(rejection: Rejection) -> Declined:
 
 def share_out(
     groups: Sequence[Group], answer: Answer, results: tuple[Result, ...]
-) -> list[tuple[int, TicketOutcome]]:
-    """Give each group its results, and the revision after its last operation."""
+) -> tuple[list[tuple[int, TicketOutcome]], list[Group]]:
+    """Give each group its results, and the revision after its last operation.
+
+    Returns the outcomes, and the deferred operations.
+    """
     revision, end = answer.revision, len(results)
     outcomes: list[tuple[int, TicketOutcome]] = []
+    deferred: list[Group] = []
     for group in reversed(groups):
         start = end - len(group.operations)
         own = results[start:end]
-        outcomes.append((group.ticket, Answered(answer.index, revision, own)))
+        if type(own[-1]) is Deferred and (rest := group.deferred(own)):
+            deferred.append(rest)
+        else:
+            outcomes.append((group.ticket, Answered(answer.index, revision, group.done + own)))
         revision -= writes(own[0]) if len(own) == 1 else sum(map(writes, own))
         end = start
-    return outcomes[::-1]
+    return outcomes[::-1], deferred[::-1]
+
+
+def ended(group: Group, outcome: TicketOutcome) -> tuple[int, TicketOutcome]:
+    """The outcome of a group without an answer. It is not "never executed" if a part was."""
+    if group.done and isinstance(outcome, Declined):
+        outcome = Unknown(f"only {len(group.done)} of the operations ran: {outcome.message}")
+    return group.ticket, outcome

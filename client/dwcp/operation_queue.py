@@ -12,10 +12,12 @@ from dwcp.errors import INVALID_ARGUMENT, Busy, Refused, TooLarge
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import (
     CloseSession,
+    Deferred,
     OpenSession,
     Operation,
     PutRequest,
     RangeRequest,
+    Result,
     TxnRequest,
     nests_too_deep,
 )
@@ -64,13 +66,24 @@ class Limits(Struct, frozen=True):
 class Group(Struct, frozen=True):
     """Operations submitted together: they share an envelope, in order, under one ticket.
 
-    `encoded` is the MessagePack of each.
+    `encoded` is the MessagePack of each. If the replicas have deferred some of the ticket's
+    operations, the group has only those, and `done` has the results of the others.
     """
 
     ticket: int
     operations: tuple[Operation, ...]
     encoded: tuple[bytes, ...]
     size_bytes: int
+    done: tuple[Result, ...] = ()
+
+    def deferred(self, results: Sequence[Result]) -> Group | None:
+        """The operations that must be sent again after these results, or None."""
+        kinds = list(map(type, results))
+        if Deferred not in kinds:
+            return None
+        count = kinds.index(Deferred)
+        encoded, done = self.encoded[count:], (*self.done, *results[:count])
+        return Group(self.ticket, self.operations[count:], encoded, sum(map(len, encoded)), done)
 
 
 class OperationQueue:
@@ -91,23 +104,33 @@ class OperationQueue:
         size_bytes = sum(map(len, encoded))
         if size_bytes > GROUP_BYTES_MAX:
             raise TooLarge(size_bytes, GROUP_BYTES_MAX)
-        count, held_bytes = self._operations + len(encoded), self._bytes + size_bytes
+        self.append(Group(ticket, tuple(operations), encoded, size_bytes))
+
+    def append(self, group: Group) -> None:
+        """Append a group that was checked. Raises Busy when the queue is full."""
+        count, held_bytes = self._operations + len(group.encoded), self._bytes + group.size_bytes
         limits = self._limits
         if count > limits.waiting_operations_max or held_bytes > limits.waiting_bytes_max:
             raise Busy(
                 f"{self._operations} operations ({self._bytes} bytes) are waiting already: "
                 "wait for some of them, or send from fewer tasks"
             )
-        self.groups[ticket] = Group(ticket, tuple(operations), encoded, size_bytes)
+        self.groups[group.ticket] = group
         self._operations, self._bytes = count, held_bytes
 
+    def put_back(self, groups: Sequence[Group]) -> None:
+        """Return groups to the front, even if the queue is full: they were accepted before."""
+        self.groups = {group.ticket: group for group in groups} | self.groups
+        self._operations += sum(len(group.operations) for group in groups)
+        self._bytes += sum(group.size_bytes for group in groups)
+
     def withdraw(self, ticket: int) -> bool:
-        """Remove a queued group. Returns False if it is not in the queue."""
+        """Remove a queued group. Returns True if it was queued and none of it was executed."""
         group = self.groups.pop(ticket, None)
         if group is not None:
             self._operations -= len(group.operations)
             self._bytes -= group.size_bytes
-        return group is not None
+        return group is not None and not group.done
 
     def fold(self) -> tuple[Group, ...]:
         """Take the groups of the next envelope: at least one, unless none waits."""

@@ -53,7 +53,7 @@ from dwcp.reply_checker import (
 )
 from dwcp.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.wire.envelope import Busy, Rejected, Reply
-from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest, Result
+from dwcp.wire.operations import Deferred, Failure, Operation, PutRequest, RangeRequest, Result
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     Query,
@@ -431,20 +431,12 @@ class Reads:
         if _is_multiplied(results, len(best[0].results), asked.order):
             self._fall_back(asked, "too-large")
             return ()
-        results = tuple(map(results.__getitem__, asked.order))
         asked.accepted = best
         del self._asked[asked.request]
         # f+1 members, including an honest one, had executed at least this far
         liars = self._checker.liars_in(best[0].epoch)
         index = sorted((reply.index for reply in best), reverse=True)[liars]
-        start, revision = 0, best[0].revision
-        for group in asked.groups:
-            end = start + len(group.operations)
-            if group.ticket not in asked.gone:
-                answered = Answered(index, revision, results[start:end], ordered=False)
-                self._out.answers.append((group.ticket, answered))
-            start = end
-        self.counts["fast" if asked.fast else "serializable"] += len(asked.groups)
+        self._share_out(asked, index, results)
         self._answered.append(asked)
         if not asked.fast and not asked.others:
             agreed = _content(best[0])
@@ -458,6 +450,26 @@ class Reads:
             for vote in own
             if contradict(vote, best[0])
         )
+
+    def _share_out(self, asked: _Asked, index: int, results: tuple[Result, ...]) -> None:
+        """Give each group its results, and queue the deferred reads again."""
+        is_cut = type(results[-1]) is Deferred
+        results = tuple(map(results.__getitem__, asked.order))
+        end, revision = 0, asked.accepted[0].revision
+        deferred: list[Group] = []
+        for group in asked.groups:
+            start, end = end, end + len(group.operations)
+            own = results[start:end]
+            if group.ticket in asked.gone:
+                continue
+            if is_cut and (rest := group.deferred(own)):
+                deferred.append(rest)
+            else:
+                answered = Answered(index, revision, group.done + own, ordered=False)
+                self._out.answers.append((group.ticket, answered))
+        if deferred:
+            self._waiting[asked.fast].put_back(deferred)
+        self.counts["fast" if asked.fast else "serializable"] += len(asked.groups) - len(deferred)
 
     def _keep(self, asked: _Asked) -> None:
         """Remember a settled query for a while, so that late lies are detected."""
@@ -482,13 +494,14 @@ class Reads:
 def contradict(one: QueryReply, other: QueryReply) -> bool:
     """True if one of two replies must be a lie: same state, different contents.
 
-    A Failure may depend on more than the keys (how far the history is kept), and proves nothing.
+    A failure or a deferral may depend on more than the keys (how far the history is kept), and
+    proves nothing.
     """
     if one.revision != other.revision or one.results == other.results:
         return False
     decoded = (results_of(one.results), results_of(other.results))
     return not any(
-        results is not None and any(isinstance(result, Failure) for result in results)
+        results is not None and any(isinstance(result, Failure | Deferred) for result in results)
         for results in decoded
     )
 

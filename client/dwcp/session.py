@@ -7,7 +7,8 @@
 
 An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
 until its outcome is known, so that replicas execute it at most once. What was sent is never put
-into another envelope, except reads whose answer was lost and that no replica keeps any more.
+into another envelope, with two exceptions: operations that the replicas have deferred, and reads
+whose answer was lost and that no replica keeps any more.
 `acked` is the highest sequence number below which every outcome is known.
 
 An operation leaves at once when no envelope is out. While one is, operations gather and share the
@@ -40,7 +41,15 @@ import msgspec
 
 from dwcp.errors import RESOURCE_EXHAUSTED
 from dwcp.errors import Busy as BusyError
-from dwcp.in_flight import INDETERMINATE, NEVER_EXECUTED, InFlight, Output, declined, share_out
+from dwcp.in_flight import (
+    INDETERMINATE,
+    NEVER_EXECUTED,
+    InFlight,
+    Output,
+    declined,
+    ended,
+    share_out,
+)
 from dwcp.operation_queue import Group, Limits, OperationQueue
 from dwcp.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp.reads import Reads
@@ -334,9 +343,9 @@ class SessionCore:
     def _queue(self, group: Group) -> None:
         """Put reads into the next envelope."""
         try:
-            self._waiting.add(group.ticket, group.operations)
+            self._waiting.append(group)
         except BusyError as busy:
-            self._out.outcomes.append((group.ticket, Declined(RESOURCE_EXHAUSTED, str(busy))))
+            self._out.outcomes.append(ended(group, Declined(RESOURCE_EXHAUSTED, str(busy))))
 
     # --- sending ---------------------------------------------------------------------------
 
@@ -463,7 +472,7 @@ class SessionCore:
             self._fail_waiting(outcome)
 
     def _fail_waiting(self, outcome: TicketOutcome) -> None:
-        self._out.outcomes.extend((group.ticket, outcome) for group in self._waiting.drain())
+        self._out.outcomes.extend(ended(group, outcome) for group in self._waiting.drain())
 
     def _answered(self, item: InFlight, answer: Answer, now_ms: int) -> None:
         results = results_of(answer.results)
@@ -472,7 +481,10 @@ class SessionCore:
             case (EnvelopeFailure(code, message),):
                 self._refused_whole(item, code, message, now_ms)
             case tuple() if len(results) == count:
-                self._out.outcomes += share_out(item.groups, answer, results)
+                outcomes, deferred = share_out(item.groups, answer, results)
+                self._out.outcomes += outcomes
+                if deferred:
+                    self._waiting.put_back([one for one in deferred if one.ticket not in item.gone])
             case _:
                 got = (
                     "bytes that cannot be decoded as results"
@@ -516,7 +528,7 @@ class SessionCore:
             self._resend(other, now_ms)
 
     def _finish(self, item: InFlight, outcome: TicketOutcome) -> None:
-        self._out.outcomes.extend((group.ticket, outcome) for group in item.groups)
+        self._out.outcomes.extend(ended(group, outcome) for group in item.groups)
 
     def _back_off(self, item: InFlight, message: Busy, now_ms: int) -> None:
         """Back off if f+1 members are busy, or the only one asked. f liars cannot cause a delay."""

@@ -433,6 +433,14 @@ class Failure(Struct, frozen=True, array_like=True, tag="failure"):
     message: str
 
 
+class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
+    """The operation was not executed, because those before it used up the request's budget.
+
+    The client sends it again. All later operations of the request are deferred too. The first one
+    never is.
+    """
+
+
 class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failure"):
     """The only result if an envelope was not executed, or if its results were deleted (code 15)."""
 
@@ -467,6 +475,7 @@ Result = (
     | NetworkReported
     | FrontierVoted
     | Failure
+    | Deferred
     | EnvelopeFailure
 )
 

@@ -49,6 +49,7 @@ Logs then differ more after a crash.
 STORE: Final = StoreLimits(
     envelope_bytes=REQUEST_BYTES_MAX,
     answer_bytes=16 * 1024,
+    shared_bytes=2048,
     sessions=SessionLimits(reply_bytes=2048, closing_reply_bytes=256),
 )
 

@@ -28,7 +28,7 @@ def too_large(answer_bytes_max: int) -> Failure:
     return Failure(
         8,
         f"the answer is larger than {answer_bytes_max} bytes: use limit, keys_only or a "
-        "narrower range, or send the request in a separate envelope",
+        "narrower range",
     )
 
 

@@ -14,14 +14,17 @@ class StoreLimits:
     """Limits of requests. Where etcd has a limit, its default is used.
 
     - `envelope_keys`: the number of keys that the operations of an envelope may examine. Beyond it,
-      the remaining operations are refused, because a replica does nothing else while it executes an
-      envelope.
-    - `answer_bytes`: the maximum size of an envelope's results, which must fit into one message.
+      the remaining operations are deferred, because a replica does nothing else while it executes
+      an envelope.
+    - `answer_bytes`: the maximum size of one operation's result.
+    - `shared_bytes`: once an envelope's results are larger, the remaining operations are deferred.
+      This size and `answer_bytes` together must fit into one message.
     """
 
     envelope_bytes: int = MAX_ENVELOPE_BYTES
     envelope_operations: int = MAX_ENVELOPE_OPERATIONS
     envelope_keys: int = 200_000
     answer_bytes: int = 8 * 1024**2
+    shared_bytes: int = 1024**2
     keys: KeyLimits = field(default_factory=KeyLimits)
     sessions: SessionLimits = field(default_factory=SessionLimits)

@@ -43,21 +43,12 @@ def answer_dropped(index: int, revision: int) -> EnvelopeFailure:
     )
 
 
-def too_much_work(keys: int) -> Failure:
-    """The result for an operation after others that examined too many keys."""
-    return Failure(
-        8,
-        f"the operations before this one in its envelope looked at more than {keys} keys: it was "
-        "not executed; send it by itself",
-    )
-
-
 def executed_too_large(size: int) -> Failure:
     """The result for a command whose answer is too large."""
     return Failure(
         8,
-        f"the command was executed, but its answer of {size} bytes does not fit the envelope's: "
-        "ask the machine for less, or in an envelope of its own",
+        f"the command was executed, but its answer of {size} bytes is too large: "
+        "ask the machine for less",
     )
 
 

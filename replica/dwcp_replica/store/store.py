@@ -38,6 +38,7 @@ from dwcp.wire.operations import (
     CloseSession,
     Command,
     CommandResult,
+    Deferred,
     EnvelopeFailure,
     Failure,
     OpenSession,
@@ -67,7 +68,6 @@ from dwcp_replica.store.refusals import (
     executed_too_large,
     malformed,
     too_large,
-    too_much_work,
 )
 from dwcp_replica.store.sessions import (
     Answered,
@@ -83,6 +83,7 @@ from dwcp_replica.store.sessions import (
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
 _PUT: Final = PutResponse()
+_DEFERRED: Final = Deferred()
 _NO_MACHINE: Final = Failure(
     12,
     "this cluster runs no state machine of its own, only the key store: start every replica with "
@@ -234,17 +235,7 @@ class Store:
         The limits are those of one envelope.
         """
         assert self.held.target is None, "the state is being fetched"
-        results: list[Result] = []
-        left_bytes = self._limits.answer_bytes
-        work_max = self._keys.keys.looked_at + self._limits.envelope_keys
-        for operation in operations:
-            if self._keys.keys.looked_at > work_max:
-                results.append(too_much_work(self._limits.envelope_keys))
-                continue
-            result, used_bytes = self._run_one(operation, client, left_bytes)
-            left_bytes -= used_bytes
-            results.append(result)
-        return self._keys.revision, encode_results(tuple(results))
+        return self._keys.revision, encode_results(self._run_all(operations, client))
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         """Check whether an envelope can ever be executed, in any state. Returns None if it can.
@@ -408,24 +399,8 @@ class Store:
         return outcome
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
-        results: list[Result] = []
-        left_bytes = self._limits.answer_bytes
-        work_max = self._keys.keys.looked_at + self._limits.envelope_keys
-        operations = body.operations
-        while len(results) < len(operations):
-            operation = operations[len(results)]
-            if self._keys.keys.looked_at > work_max and not isinstance(operation, CloseSession):
-                results.append(too_much_work(self._limits.envelope_keys))
-                continue
-            if type(operation) is PutRequest:
-                done = self._keys.put_run(operations, len(results), client)
-                results += repeat(_PUT, done)
-                if done:
-                    continue
-            result, used_bytes = self._run_one(operation, client, left_bytes)
-            left_bytes -= used_bytes
-            results.append(result)
-        outcome = self._outcome(client, body, request, encode_results(tuple(results)))
+        results = encode_results(self._run_all(body.operations, client))
+        outcome = self._outcome(client, body, request, results)
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
         if body.operations and isinstance(body.operations[-1], CloseSession):
@@ -433,6 +408,32 @@ class Store:
         else:
             self._sessions.record(fresh, body, reply, self.stamp_ms)
         return outcome
+
+    def _run_all(self, operations: Sequence[Operation], client: bytes) -> tuple[Result, ...]:
+        """Execute the operations of one request, until its shared budget is used up.
+
+        Unrelated callers share a request. Each operation therefore gets its own full budget, or is
+        deferred: its result never depends on how much the others have used.
+        """
+        limits = self._limits
+        results: list[Result] = []
+        size_bytes = 0
+        work_max = self._keys.keys.looked_at + limits.envelope_keys
+        while len(results) < len(operations):
+            operation = operations[len(results)]
+            is_spent = size_bytes > limits.shared_bytes or self._keys.keys.looked_at > work_max
+            if is_spent and type(operation) is not CloseSession:
+                results.append(_DEFERRED)
+                continue
+            if type(operation) is PutRequest:
+                done = self._keys.put_run(operations, len(results), client)
+                results += repeat(_PUT, done)
+                if done:
+                    continue
+            result, used_bytes = self._run_one(operation, client, limits.answer_bytes)
+            size_bytes += used_bytes
+            results.append(result)
+        return tuple(results)
 
     def _run_one(self, operation: Operation, client: bytes, left_bytes: int) -> tuple[Result, int]:
         """Execute one operation.

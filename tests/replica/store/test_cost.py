@@ -15,6 +15,7 @@ from dwcp.wire.operations import (
     AccessGetResponse,
     AccessSetRequest,
     Compare,
+    Deferred,
     DeleteRangeRequest,
     Failure,
     Grant,
@@ -62,11 +63,10 @@ def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
     (outcome,) = store.apply(2 + turn, Batch(1000, (envelope(1, 1 + turn, (read,) * READS),)))
     results = decode_results(outcome.results)
     ran = [result for result in results if isinstance(result, RangeResponse)]
-    refused = [result for result in results if isinstance(result, Failure)]
+    refused = [result for result in results if result == Deferred()]
     assert {result.count for result in ran} == {KEYS // 2 - 1}
     assert len(ran) * KEYS <= StoreLimits().envelope_keys + 2 * KEYS
     assert len(ran) + len(refused) == READS
-    assert {failure.code for failure in refused} == {8}
 
 
 def filled(count: int, value: bytes = b"", limits: KeyLimits | None = None) -> KeyStore:

@@ -10,6 +10,7 @@ from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     CloseSession,
     CompactionRequest,
+    Deferred,
     DeleteRangeRequest,
     EnvelopeFailure,
     Failure,
@@ -252,14 +253,19 @@ def test_operations_are_independent_and_in_order() -> None:
     assert (outcome.revision, outcome.index) == (3, 2)
 
 
-def test_answers_of_one_envelope_share_a_bound() -> None:
-    driver = Driver(StoreLimits(answer_bytes=2500))
+def test_an_operation_gets_its_full_budget_or_is_deferred_with_all_later_ones() -> None:
+    driver = Driver(StoreLimits(answer_bytes=1500, shared_bytes=1500))
     session = driver.open()
     driver.one(envelope(session, 1, PutRequest(b"k", bytes(1000))))
-    first, second, third = results_of(driver.one(envelope(session, 2, *[RangeRequest(b"k")] * 3)))
+    reads = [RangeRequest(b"k")] * 3
+    outcome = driver.one(envelope(session, 2, *reads, PutRequest(b"late")))
+    first, second, *rest = results_of(outcome)
     assert first == second
-    assert isinstance(third, Failure)
-    assert third.code == 8
+    assert not isinstance(first, Failure)
+    assert rest == [Deferred(), Deferred()]
+    assert outcome.revision == 2, "the deferred put was executed"
+    _, beside_the_log = driver.store.read(ALICE.public_key, reads)
+    assert beside_the_log == msgspec.msgpack.encode((first, first, Deferred()))
 
 
 def test_entries_apply_in_order_only() -> None:
