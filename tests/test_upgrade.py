@@ -6,6 +6,7 @@ The previous version comes from git, so this test needs a checkout with history.
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import urllib.request
@@ -18,14 +19,13 @@ import psutil
 import pytest
 
 from cli.test_up import QUICKSTART, Local, cluster  # noqa: F401
-from replica.harness import Http, Operator, Processes
 from replica.ports import free_port
-from replica.wait import in_loop
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PREVIOUS = "db89933e47d44f23936dfa7c9193713121cd7e96"
+OLDER_FORMAT = "6a9a7509eda9b50c78b922a33183f706c2a164a7"
 FOLDERS = ("cli", "client", "operator", "replica")
 WRITER = """
 import asyncio, json, sys, time
@@ -48,13 +48,19 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+def checked_out(commit: str, folder: Path) -> str:
+    """The PYTHONPATH of a commit, which calls itself version 0.0.1."""
+    run("git", "archive", f"--output={folder}/source.tar", commit, *FOLDERS)
+    run("tar", "-C", folder, "-xf", folder / "source.tar")
+    metadata = folder / FOLDERS[0] / "dwcp-0.0.1.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text("Metadata-Version: 2.1\nName: dwcp\nVersion: 0.0.1\n")
+    return ":".join(str(folder / name) for name in FOLDERS)
+
+
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The PYTHONPATH of the previous version."""
-    folder = tmp_path_factory.mktemp("previous")
-    run("git", "archive", f"--output={folder}/source.tar", PREVIOUS, *FOLDERS)
-    run("tar", "-C", folder, "-xf", folder / "source.tar")
-    return ":".join(str(folder / name) for name in FOLDERS)
+    return checked_out(PREVIOUS, tmp_path_factory.mktemp("previous"))
 
 
 @contextmanager
@@ -78,18 +84,32 @@ def runs_previous(local: Local, previous: str) -> list[bool]:
     return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
 
 
-@in_loop
-async def test_the_previous_version_refuses_a_newer_state_format(
-    previous: str, tmp_path: Path
+def test_a_cluster_with_an_older_format_is_refused_and_left_as_it_is(
+    cluster: Local,  # noqa: F811
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    with Processes(tmp_path) as processes:
-        processes.start_all()
-        async with Http() as http:
-            await Operator(http, [processes.client]).bootstrap(processes.places)
-        processes.kill(processes.places[0])
-        code, said = processes.run(processes.places[0], PYTHONPATH=previous)
-    assert code != 0
-    assert "start hash does not match" in said
+    old, folder = Local(cluster.root), tmp_path_factory.mktemp("older")
+    old.command = ["env", f"PYTHONPATH={checked_out(OLDER_FORMAT, folder)}", *old.command]
+    old.ok("up", "-f", str(QUICKSTART), "--detach")
+    old.ok("put", "colour", "blue")
+    backup = old.ok("backup create", "--to", str(folder), "-o", "json")
+    running = old.pids()
+
+    def refused(command: str, *words: str) -> None:
+        done = cluster.dwcp(command, *words)
+        assert done.returncode != 0, command
+        assert "`dwcp migrate`" in done.stderr, done.stderr
+
+    refused("restart")
+    refused("get", "colour")
+    refused("backup verify", json.loads(backup)["file"], "--genesis", json.loads(backup)["genesis"])
+    assert old.pids() == running
+    old.ok("down")
+    refused("up", "-f", str(QUICKSTART), "--detach")
+    old.ok("up", "-f", str(QUICKSTART), "--detach")
+    assert old.ok("get", "colour") == "colour\nblue\n"
+    old.ok("down")
+    shutil.rmtree(old.root)  # this version could not even stop it
 
 
 @pytest.mark.parametrize("mode", ["Datacenter", "Internet"])

@@ -22,7 +22,7 @@ import yaml
 from click.testing import CliRunner
 
 from cli.test_demo import left_running
-from dwcp.wire.records import STATE_FORMAT, SignedGenesis, state_format_of
+from dwcp.wire.records import SignedGenesis
 from dwcp_cli.group import dwcp
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import StartFailedError
@@ -131,10 +131,6 @@ def test_up_status_down_and_up_again_keeps_the_data(cluster: Local) -> None:
     assert tree["primary"] in {m["name"] for m in tree["members"]}
     assert all(m.keys() >= MEMBER_KEYS and m["ready"] for m in tree["members"])
     assert [m["role"] for m in tree["members"]].count("primary") == 1
-    genesis = msgspec.msgpack.decode(
-        (cluster.root / "genesis.msgpack").read_bytes(), type=SignedGenesis
-    )
-    assert state_format_of(genesis.record) == STATE_FORMAT
     cluster.wait("used tokens are removed", lambda: not any((cluster.root / "tokens").iterdir()))
 
     assert "runs as" in cluster.ok("up", "-f", str(MANIFEST)), "applying it again changes nothing"

@@ -30,8 +30,12 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 """A DNS label, like names in Kubernetes."""
 
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 2
-"""The newest format of the state. A cluster keeps its format, see `start_hash`."""
+STATE_FORMAT: Final = 3
+"""The only format of the state and of the log's operations that this version supports."""
+OLDER_FORMAT: Final = (
+    "an older version of DWCP created this cluster, and this version cannot read its data: run "
+    "it with the older version, and copy its keys to a new cluster with `dwcp migrate`"
+)
 
 
 class Member(Struct, frozen=True, array_like=True):
@@ -195,15 +199,11 @@ class SignedGenesis(Struct, frozen=True, array_like=True):
     origin: Origin | None = None
 
 
-class Identity(Struct, frozen=True, omit_defaults=True):
+class Identity(Struct, frozen=True):
     """A new replica describes itself before it belongs to a cluster (JSON, bytes in base64).
 
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes, with the one-time token that the replica's creator gave it as the key.
-
-    `state_format` is the newest state format that the replica supports. `proof` and `mac` don't
-    cover it, so that older operators can still verify them. An attacker who changes it can only
-    make the cluster use a slower format, or make the replica refuse the genesis.
     """
 
     name: str
@@ -211,7 +211,6 @@ class Identity(Struct, frozen=True, omit_defaults=True):
     certificate: Hash
     proof: Signature
     mac: Hash
-    state_format: Annotated[int, Meta(ge=1)] = 1
 
     def claim(self) -> bytes:
         """The bytes that `proof` and `mac` cover."""
@@ -221,17 +220,23 @@ class Identity(Struct, frozen=True, omit_defaults=True):
 def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
     """h(0): the hash at which the log of a new cluster starts.
 
-    The hash includes the state format, so older versions refuse the genesis instead of misreading
-    the state. A new field of the record would change the encoding of existing records.
+    The hash includes the state format, so other versions refuse the genesis instead of misreading
+    the state.
     """
     format_part = () if state_format == 1 else (bytes((state_format,)),)  # 1 keeps its old hash
     return digest("start", cluster_id, *format_part)
 
 
-def state_format_of(genesis: EpochRecord) -> int | None:
-    """The cluster's state format, or None if this version doesn't support it."""
-    known = range(1, STATE_FORMAT + 1)
-    return next((n for n in known if start_hash(genesis.cluster_id, n) == genesis.start_hash), None)
+def _format_problem(genesis: EpochRecord) -> str | None:
+    hashes = [start_hash(genesis.cluster_id, number) for number in range(1, STATE_FORMAT + 1)]
+    if genesis.start_hash == hashes[-1]:
+        return None
+    if genesis.start_hash in hashes:
+        return OLDER_FORMAT
+    return (
+        "the cluster's state format is too new for this version of DWCP: upgrade it. Otherwise "
+        "the genesis is damaged, because its start hash does not match its cluster id"
+    )
 
 
 def genesis_signing_bytes(record: EpochRecord) -> bytes:
@@ -263,11 +268,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return "a genesis record must not refer to SEALs or bar members"
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"
-    if state_format_of(record) is None:
-        return (
-            "the cluster's state format is too new for this version of DWCP: upgrade it. Otherwise "
-            "the genesis is damaged, because its start hash does not match its cluster id"
-        )
+    if problem := _format_problem(record):
+        return problem
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"
     if problem := members_problem(n, record.trust):

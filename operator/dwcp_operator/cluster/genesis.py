@@ -17,7 +17,6 @@ from dwcp.epochs import RecordChain, read_records, records_file
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
-    STATE_FORMAT,
     ClientIdentity,
     EpochRecord,
     Identity,
@@ -138,8 +137,6 @@ class Genesis:
         cluster, keys = self._platform.state.cluster, self._platform.client_keys()
         spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
-        # `spec.image` may be older or newer than the operator
-        formats = [identities[name].state_format for name in cluster.member_names]
         return EpochRecord(
             cluster_id=cluster_id,
             cluster=cluster.metadata.name,
@@ -152,7 +149,7 @@ class Genesis:
             admin=admin,
             parameters=parameters_of(spec),
             start_index=0,
-            start_hash=start_hash(cluster_id, min(STATE_FORMAT, *formats)),
+            start_hash=start_hash(cluster_id),
             leader=0,
             previous=ZERO_HASH if self.origin is None else self.origin.hash(),
         )

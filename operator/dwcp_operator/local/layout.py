@@ -6,13 +6,13 @@ import fcntl
 import os
 import secrets
 from pathlib import Path
-from typing import IO, Final
+from typing import IO
 
 import msgspec
 import yaml
 from msgspec import Struct
 
-from dwcp.wire.records import CLUSTER_ID_BYTES
+from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -24,8 +24,6 @@ from dwcp_operator.local.files import replace_file, write_once
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
-
-FORMAT: Final = 1
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
@@ -162,11 +160,10 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
         raise NotADataDirectoryError(
             f"{layout.cluster_file} is damaged ({error}): restore it"
         ) from None
-    if cluster.format != FORMAT:
-        raise NotADataDirectoryError(
-            f"{path} has format {cluster.format}, and this version of dwcp knows format {FORMAT}: "
-            "use the version that created it"
-        )
+    if cluster.format < STATE_FORMAT:
+        raise NotADataDirectoryError(f"{path}: {OLDER_FORMAT}")
+    if cluster.format > STATE_FORMAT:
+        raise NotADataDirectoryError(f"a newer version of DWCP created {path}: use that version")
     return layout, cluster, load_manifest(layout.manifest)
 
 
@@ -268,7 +265,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     chosen = ports.choose(2 * len(names))
     pairs = zip(names, chosen[: len(names)], chosen[len(names) :], strict=True)
     cluster = ClusterFile(
-        format=FORMAT,
+        format=STATE_FORMAT,
         name=wanted.metadata.name,
         namespace=wanted.metadata.namespace,
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),

@@ -23,7 +23,6 @@ from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
-    STATE_FORMAT,
     EpochRecord,
     Identity,
     SignedGenesis,
@@ -232,7 +231,6 @@ class MemberGenesis:
             certificate=directory.certificate_fingerprint,
             proof=bytes(SIGNATURE_BYTES),
             mac=ZERO_HASH,
-            state_format=STATE_FORMAT,
         )
         claim = unsigned.claim()
         token = self._config.token

@@ -12,7 +12,6 @@ from typing import Final
 
 from dwcp.wire.epochs import Records
 from dwcp.wire.records import (
-    STATE_FORMAT,
     ClientIdentity,
     EpochRecord,
     Member,
@@ -183,7 +182,7 @@ class Simulation:
                 modes=self.scenario.modes,
             ),
             start_index=0,
-            start_hash=start_hash(cluster_id, 1 + self.scenario.seed % STATE_FORMAT),
+            start_hash=start_hash(cluster_id),
             leader=0,
         )
 

@@ -1,15 +1,14 @@
 """Stores the encoded events of the key space by their position: (revision, place in it).
 
 Each record costs a path in the digest's trie and a write to LMDB. Together they take about as long
-as the rest of a put. So in state format 2, one record holds the first event of each of 32
+as the rest of a put. So one record holds the first event of each of 32
 consecutive revisions. This record is a *block*:
 
     33 offsets of 2 bytes | the events, one after the other
 
 Event i lies between the offsets i and i + 1. The two are equal if the event is not in the block.
 
-An event has its own record if it is large, is not the first of its revision, or was written in
-format 1, for example in a restored backup.
+An event has its own record if it is large, or is not the first of its revision.
 """
 
 from __future__ import annotations
@@ -35,11 +34,10 @@ _EMPTY: Final = _OFFSETS.pack(*[_OFFSETS.size] * (BLOCK_REVISIONS + 1))
 
 
 class EventLog:
-    """The events in `records`. It writes new ones in `state_format`, and reads all formats."""
+    """The events in `records`."""
 
-    def __init__(self, records: UndoRecords, state_format: int) -> None:
+    def __init__(self, records: UndoRecords) -> None:
         self._records = records
-        self._has_blocks = state_format >= 2
 
     def get(self, revision: int, sub: int) -> bytes | None:
         """Return the event at a position, or None."""
@@ -57,7 +55,7 @@ class EventLog:
 
     def append(self, revision: int, sub: int, event: bytes) -> None:
         """Add an event after all others."""
-        if sub or not self._has_blocks or len(event) > BLOCK_EVENT_BYTES_MAX:
+        if sub or len(event) > BLOCK_EVENT_BYTES_MAX:
             self._records.set(event_key(revision, sub), event)
             return
         number, index = divmod(revision, BLOCK_REVISIONS)
@@ -65,8 +63,6 @@ class EventLog:
 
     def records_for(self, revision: int, events: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the records that store `events`, one per revision, starting at `revision`."""
-        if not self._has_blocks:
-            return {event_key(at, 0): event for at, event in enumerate(events, revision)}
         records: dict[bytes, bytes] = {}
         small = list(events)
         for at, event in enumerate(events):

@@ -42,7 +42,6 @@ from dwcp.wire.operations import (
     StatusResponse,
     TxnRequest,
 )
-from dwcp.wire.records import STATE_FORMAT
 from dwcp.wire.strategies import StrategiesGetRequest, StrategiesSetRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.access import AccessTable
@@ -85,15 +84,13 @@ class KeyStore:
     Call `save` at the end of each entry: only `records` are part of the state.
     """
 
-    def __init__(
-        self, records: Records, limits: KeyLimits | None = None, state_format: int = STATE_FORMAT
-    ) -> None:
+    def __init__(self, records: Records, limits: KeyLimits | None = None) -> None:
         limits = limits or KeyLimits()
         self._limits = limits
         self._records = UndoRecords(records)
         data = records.get(KEY_HEAD)
         head = KeyHead() if data is None else _decode_head(data)
-        self.keys = Mvcc(self._records, head, limits.quota_bytes, state_format)
+        self.keys = Mvcc(self._records, head, limits.quota_bytes)
         self.leases = Leases(self.keys, self._records, limits.leases, limits.service_gap_ms)
         self._transactions = Transactions(self.keys, self._records, limits.transaction_keys)
         self.access = AccessTable(self._records, self.leases.attached)

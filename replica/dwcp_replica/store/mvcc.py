@@ -158,16 +158,14 @@ class Mvcc:
     After all changes that belong to one revision, the caller must call `end_revision`.
     """
 
-    def __init__(
-        self, records: UndoRecords, head: KeyHead, quota_bytes: int, state_format: int
-    ) -> None:
+    def __init__(self, records: UndoRecords, head: KeyHead, quota_bytes: int) -> None:
         self.head = head
         self.looked_at = 0
         """The number of keys and old versions examined since the start. Not part of the state."""
         self._records = records
         self._quota_bytes = quota_bytes
         self._sub = 0
-        self._event_log = EventLog(records, state_format)
+        self._event_log = EventLog(records)
         self._index = KeyIndex(records)
         self._written: set[bytes] | None = None
 

@@ -54,7 +54,7 @@ from dwcp.wire.operations import (
     reads_only,
 )
 from dwcp.wire.query import Read
-from dwcp.wire.records import EpochRecord, state_format_of
+from dwcp.wire.records import EpochRecord
 from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import Embedded, Moment, StateMachine
@@ -141,9 +141,6 @@ class Store:
         self._limits = limits or StoreLimits()
         self._first_record = genesis
         self._genesis = genesis.hash()
-        state_format = state_format_of(genesis)
-        assert state_format is not None, "the genesis was checked"
-        self._format = state_format
         self.record = genesis
         """The record of the epoch whose entries are being executed."""
         self._start_index = self.applied_index = genesis.start_index
@@ -314,7 +311,7 @@ class Store:
         self._sessions = Sessions(self._limits.sessions)
         self.applied_index = self._start_index
         self.stamp_ms = 0
-        self._keys = KeyStore(self.held, self._limits.keys, self._format)
+        self._keys = KeyStore(self.held, self._limits.keys)
         self.modes = ModeTable(self._first_record, self.held)
         self.enter(self.record)
         self.members = MemberOperations(self.modes, self._keys.frontiers)

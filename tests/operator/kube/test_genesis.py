@@ -10,13 +10,11 @@ from dwcp.epochs import RecordChain
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
 from dwcp.wire.records import (
-    STATE_FORMAT,
     EpochRecord,
     Member,
     check_genesis,
     is_complete,
     scope_of,
-    state_format_of,
 )
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.errors import StoreError
@@ -57,23 +55,6 @@ async def test_the_record_says_what_the_resource_says() -> None:
         assert record.members[2].peer == "demo-2.demo-members.shop.svc:7421"
         assert record.members[2].client == "https://demo-2.demo-members.shop.svc:7420"
         assert record.cluster_id.hex() == platform.state.cluster_id
-
-
-@pytest.mark.parametrize(
-    ("known", "chosen"), [([2, 1, 2, 2], 1), ([2] * 4, 2), ([STATE_FORMAT + 1] * 4, STATE_FORMAT)]
-)
-@in_loop
-async def test_the_state_has_the_newest_format_that_everyone_knows(
-    known: list[int], chosen: int
-) -> None:
-    identities = {
-        name: msgspec.structs.replace(identity, state_format=state_format)
-        for (name, identity), state_format in zip(IDENTITIES.items(), known, strict=True)
-    }
-    async with serving() as (server, api):
-        genesis, _ = await with_keys(server, api)
-        await genesis.create(identities)
-        assert state_format_of(genesis.signed.record) == chosen
 
 
 @in_loop

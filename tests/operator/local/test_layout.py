@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.wire.records import STATE_FORMAT
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
     NoSuchDirectoryError,
@@ -125,14 +126,15 @@ def test_directories_that_are_not_ours(tmp_path: Path) -> None:
         prepare(tmp_path / "holiday.jpg", manifest())
 
 
-def test_a_damaged_or_newer_cluster_file(tmp_path: Path) -> None:
+def test_a_damaged_older_or_newer_cluster_file(tmp_path: Path) -> None:
     make(tmp_path / "d", manifest())
     path = tmp_path / "d" / "cluster.json"
-    newer = path.read_text().replace('"format": 1', '"format": 2')
-    path.write_text(newer)
-    with pytest.raises(NotADataDirectoryError, match="has format 2"):
-        open_layout(tmp_path / "d")
-    path.write_text(newer[:40])
+    text, ours = path.read_text(), f'"format": {STATE_FORMAT}'
+    for other, advice in ((STATE_FORMAT - 1, "`dwcp migrate`"), (STATE_FORMAT + 1, "newer")):
+        path.write_text(text.replace(ours, f'"format": {other}'))
+        with pytest.raises(NotADataDirectoryError, match=advice):
+            open_layout(tmp_path / "d")
+    path.write_text(text[:40])
     with pytest.raises(NotADataDirectoryError, match="is damaged"):
         open_layout(tmp_path / "d")
 

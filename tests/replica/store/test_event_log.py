@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,33 +64,28 @@ def event_records(records: MemoryRecords) -> int:
 
 
 @given(
-    st.lists(STEPS, max_size=6),
-    st.lists(STEPS, max_size=12),
+    st.lists(STEPS, max_size=18),
     st.tuples(st.integers(0, 70), st.integers(0, 2)),
     st.integers(0, 400),
 )
-def test_both_formats_give_the_same_answers(
-    before: list[Any], later: list[Any], start: tuple[int, int], end: int
+def test_a_store_without_blocks_gives_the_same_answers(
+    steps: list[Any], start: tuple[int, int], end: int
 ) -> None:
-    """One store changes its format on the way, as it does when a backup is restored."""
-    records = MemoryRecords()
-    old, new = KeyStore(MemoryRecords(), state_format=1), KeyStore(records, state_format=1)
-    for step in before:
-        assert take(new, step) == take(old, step)
-    new.save()
-    new = KeyStore(records, state_format=2)
-    for step in later:
-        assert take(new, step) == take(old, step)
-    assert seen(new, start, end) == seen(old, start, end)
-
-    for store in (old, new):
+    def answers() -> list[object]:
+        store = KeyStore(MemoryRecords())
+        found = [*(take(store, step) for step in steps), seen(store, start, end)]
         take(store, TWO_PUTS)
         take(store, CompactionRequest(store.revision))
         while store.keys.has_garbage:
             store.keys.collect(7)
-    last = old.revision
-    assert [position for position, _ in new.keys.events((0, 0), last + 1)] == [(last, 0), (last, 1)]
-    assert seen(new, (0, 0), last + 1) == seen(old, (0, 0), last + 1)
+        last = store.revision
+        assert [at for at, _ in store.keys.events((0, 0), last + 1)] == [(last, 0), (last, 1)]
+        return [*found, seen(store, (0, 0), last + 1)]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dwcp_replica.store.event_log.BLOCK_EVENT_BYTES_MAX", 0)
+        expected = answers()
+    assert answers() == expected
 
 
 def test_small_puts_share_records_until_they_are_compacted() -> None:

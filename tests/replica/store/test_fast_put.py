@@ -56,13 +56,13 @@ def in_runs(keys: KeyStore, operations: list[KeyOperation]) -> tuple[list[object
     return answers, run
 
 
-@given(OPERATIONS, st.sampled_from([600, 2000, 2**30]), st.sampled_from([1, 2]))
+@given(OPERATIONS, st.sampled_from([600, 2000, 2**30]))
 def test_a_run_of_puts_is_as_good_as_single_ones(
-    operations: list[KeyOperation], quota_bytes: int, state_format: int
+    operations: list[KeyOperation], quota_bytes: int
 ) -> None:
     limits = KeyLimits(quota_bytes=quota_bytes)
     one, other = MemoryRecords(), MemoryRecords()
-    single, running = (KeyStore(records, limits, state_format) for records in (one, other))
+    single, running = (KeyStore(records, limits) for records in (one, other))
     for start in range(0, len(operations), 20):
         entry = operations[start : start + 20]
         expected = [single.execute(operation, ANSWER_BYTES, CLIENT)[0] for operation in entry]
