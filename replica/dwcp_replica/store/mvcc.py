@@ -11,6 +11,7 @@ layout.py describes the records.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from heapq import merge
@@ -121,7 +122,7 @@ def _fetch_max(request: RangeRequest) -> int | None:
         return 0
     if request.limit <= 0 or request.sort_order != "NONE" or _is_filtered(request):
         return None
-    return request.limit + 1
+    return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
 
 
 def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:

@@ -385,3 +385,13 @@ def test_keys_counted_first_in_a_transaction_that_fails_are_counted_right() -> N
     failing = TxnRequest(success=(PutRequest(b"k1"), counted, RangeRequest(b"k", b"l")))
     assert failure_of(store.execute(failing, 1000)[0])[0] == 8
     assert run(store, counted).count == 3000
+
+
+@pytest.mark.parametrize("revision", [0, 2], ids=["now", "past"])
+def test_the_largest_limit_is_like_no_limit(revision: int) -> None:
+    store, _ = make()
+    run(store, PutRequest(b"a"))
+    run(store, PutRequest(b"b"))
+    limited = run(store, RangeRequest(*ALL, limit=2**63 - 1, revision=revision))
+    assert limited == run(store, RangeRequest(*ALL, revision=revision))
+    assert limited.kvs
