@@ -52,6 +52,7 @@ from dwcp.reply_checker import (
     results_of,
 )
 from dwcp.request_pacer import FULL_QUERY, RequestPacer
+from dwcp.wire.accounts import AccountsResponse
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import Deferred, Failure, Operation, PutRequest, RangeRequest, Result
 from dwcp.wire.query import (
@@ -495,13 +496,14 @@ def contradict(one: QueryReply, other: QueryReply) -> bool:
     """True if one of two replies must be a lie: same state, different contents.
 
     A failure or a deferral may depend on more than the keys (how far the history is kept), and
-    proves nothing.
+    proves nothing. Neither do the accounts, which change without a new revision.
     """
     if one.revision != other.revision or one.results == other.results:
         return False
     decoded = (results_of(one.results), results_of(other.results))
+    unversioned = (Failure, Deferred, AccountsResponse)
     return not any(
-        results is not None and any(isinstance(result, Failure | Deferred) for result in results)
+        results is not None and any(isinstance(result, unversioned) for result in results)
         for results in decoded
     )
 

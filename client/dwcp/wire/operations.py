@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
@@ -225,7 +226,7 @@ class Grant(Struct, frozen=True, array_like=True):
 class Access(Struct, frozen=True, array_like=True):
     """The permissions of one client.
 
-    `admin` allows compactions, alarms and changes of permissions.
+    `admin` allows compactions, alarms, hashes, changes of permissions, and the gateways' accounts.
     """
 
     admin: bool = False
@@ -262,6 +263,8 @@ KeyOperation = (
     | DefragmentRequest
     | AccessSetRequest
     | AccessGetRequest
+    | AccountsGetRequest
+    | AccountsSetRequest
     | DocumentRequest
     | StrategiesSetRequest
     | StrategiesGetRequest
@@ -465,6 +468,7 @@ Result = (
     | DefragmentResponse
     | AccessSetResponse
     | AccessGetResponse
+    | AccountsResponse
     | DocumentResponse
     | StrategiesResponse
     | FrontierResponse
@@ -497,6 +501,7 @@ _READS: Final = (
     HashKVRequest,
     DefragmentRequest,
     AccessGetRequest,
+    AccountsGetRequest,
     StrategiesGetRequest,
     FrontierGetRequest,
 )

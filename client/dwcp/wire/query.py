@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS, envelope_scope
 from dwcp.wire.operations import Nonce, Operation, RangeRequest, TxnRequest
@@ -21,8 +22,9 @@ MAX_QUERY_BYTES: Final = 256 * 1024
 MAX_QUERY_OPERATIONS: Final = MAX_ENVELOPE_OPERATIONS
 
 
-Read = RangeRequest | TxnRequest
+Read = RangeRequest | TxnRequest | AccountsGetRequest
 """A transaction in a query must not contain writes."""
+_PLAIN_READS: Final = (RangeRequest, AccountsGetRequest)
 
 
 class QueryBody(Struct, frozen=True, array_like=True):
@@ -75,7 +77,7 @@ def may_be_old(operations: Sequence[Operation]) -> bool:
         if type(operation) is TxnRequest:
             if not may_be_old((*operation.success, *operation.failure)):
                 return False
-        elif type(operation) is not RangeRequest or not operation.serializable:
+        elif not (isinstance(operation, _PLAIN_READS) and operation.serializable):
             return False
     return True
 

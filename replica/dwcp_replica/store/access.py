@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.frontiers import FrontierGetRequest
 from dwcp.wire.operations import (
     Access,
@@ -22,22 +23,21 @@ from dwcp.wire.operations import (
     AccessGetResponse,
     AccessSetRequest,
     AccessSetResponse,
-    AlarmRequest,
-    CompactionRequest,
-    DefragmentRequest,
     DeleteRangeRequest,
     DocumentRequest,
     Failure,
     KeyOperation,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
     PutRequest,
     RangeRequest,
+    StatusRequest,
     TxnRequest,
 )
-from dwcp.wire.strategies import StrategiesSetRequest
+from dwcp.wire.strategies import StrategiesGetRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
@@ -46,6 +46,8 @@ DOCUMENT_PREFIX = b"documents/"
 """Permissions apply to keys. For this purpose, documents are keys with this prefix."""
 NOTHING = Access()
 """The permissions of anybody who is not a client."""
+_FOR_ALL_CLIENTS = (StatusRequest, AccessGetRequest, AccountsGetRequest, StrategiesGetRequest)
+"""Any other operation without a rule of its own is for administrators."""
 
 _decode = decoder(Access)
 
@@ -116,10 +118,6 @@ class AccessTable:
             case TxnRequest(compare=compare, success=success, failure=failure):
                 reads = (_covered(entry, c.key, c.range_end, write=False) for c in compare)
                 return all(reads) and all(self._allows(entry, o) for o in (*success, *failure))
-            case CompactionRequest() | AlarmRequest() | DefragmentRequest() | AccessSetRequest():
-                return entry.admin
-            case StrategiesSetRequest():
-                return entry.admin
             case DocumentRequest(document=document):
                 return _covered(entry, DOCUMENT_PREFIX + document.encode(), b"", write=True)
             case FrontierGetRequest(document=document):
@@ -130,8 +128,10 @@ class AccessTable:
                 return all(_covered(entry, key, b"", write=True) for key in self._keys_of(id_))
             case LeaseTimeToLiveRequest(id=id_, keys=True):
                 return all(_covered(entry, key, b"", write=False) for key in self._keys_of(id_))
-            case _:
+            case LeaseTimeToLiveRequest() | LeaseLeasesRequest():
                 return True
+            case _:
+                return entry.admin or isinstance(operation, _FOR_ALL_CLIENTS)
 
 
 def _touches(entry: Access, key: bytes, range_end: bytes, *, shows: bool) -> bool:

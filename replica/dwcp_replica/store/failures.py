@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.errors import ABORTED
 from dwcp.wire.operations import MAX_KEY_BYTES, Failure
 
 KEY_NOT_PROVIDED: Final = Failure(3, "etcdserver: key is not provided")
@@ -21,6 +22,8 @@ FUTURE_REVISION: Final = Failure(11, "etcdserver: mvcc: required revision is a f
 TTL_TOO_LARGE: Final = Failure(11, "etcdserver: too large lease TTL")
 CORRUPT: Final = Failure(15, "etcdserver: corrupt cluster")
 KEY_TOO_LONG: Final = Failure(3, f"a key has at most {MAX_KEY_BYTES} bytes: use a shorter one")
+ACCOUNTS_TOO_LARGE: Final = Failure(8, "users and roles would take more than 1 MiB")
+ACCOUNTS_CHANGED: Final = Failure(ABORTED, "users or roles were changed at the same time")
 
 
 def too_large(answer_bytes_max: int) -> Failure:

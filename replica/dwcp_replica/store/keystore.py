@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final, assert_never
 
+from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.frontiers import FrontierGetRequest
 from dwcp.wire.operations import (
     AccessGetRequest,
@@ -45,6 +46,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.strategies import StrategiesGetRequest, StrategiesSetRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.access import AccessTable
+from dwcp_replica.store.accounts import AccountTable
 from dwcp_replica.store.frontiers import FrontierTable
 from dwcp_replica.store.layout import KEY_HEAD, KeyHead, decoder, encode
 from dwcp_replica.store.leases import ID_OVERHEAD_BYTES, Leases
@@ -57,7 +59,14 @@ from dwcp_replica.store.undo import UndoRecords
 EVENTS_PER_ENTRY: Final = 512
 """The number of compacted events that one entry deletes."""
 
-_SETTINGS_READS: Final = (AccessGetRequest, StrategiesGetRequest, FrontierGetRequest)
+_SETTINGS_READS: Final = (
+    AccessGetRequest,
+    AccountsGetRequest,
+    StrategiesGetRequest,
+    FrontierGetRequest,
+)
+_DESPITE_CORRUPT: Final = (AlarmRequest, StatusRequest, AccessGetRequest, AccountsGetRequest)
+"""A gateway checks the caller's rights before it clears the alarm."""
 _SETTINGS_BYTES_PER_KEY: Final = 256
 """Decoding this many bytes of settings counts like examining one key."""
 
@@ -94,6 +103,7 @@ class KeyStore:
         self.leases = Leases(self.keys, self._records, limits.leases, limits.service_gap_ms)
         self._transactions = Transactions(self.keys, self._records, limits.transaction_keys)
         self.access = AccessTable(self._records, self.leases.attached)
+        self._accounts = AccountTable(self._records)
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
         self._saved = data
@@ -160,12 +170,10 @@ class KeyStore:
         result: Result | None = check(operation)
         if result is None and client:
             result = self.access.refusal(client, operation)
-        if "CORRUPT" in self.keys.head.raised and not isinstance(
-            operation, AlarmRequest | StatusRequest
-        ):
+        if "CORRUPT" in self.keys.head.raised and not isinstance(operation, _DESPITE_CORRUPT):
             result = failures.CORRUPT
         if result is None:
-            result = self._execute(operation, answer_bytes_max)
+            result = self._execute(operation, answer_bytes_max, client)
             self.keys.end_revision()
         if type(operation) in _SETTINGS_READS:
             size_bytes = len(encode(result))
@@ -179,7 +187,7 @@ class KeyStore:
             return result, len(result.leases) * ID_OVERHEAD_BYTES
         return result, answer_bytes(result)
 
-    def _execute(self, operation: KeyOperation, answer_bytes_max: int) -> Result:
+    def _execute(self, operation: KeyOperation, answer_bytes_max: int, client: bytes) -> Result:
         if isinstance(operation, RangeRequest):  # the usual ones first, because patterns are slow
             return self.keys.range(operation, answer_bytes_max)
         if isinstance(operation, TxnRequest):
@@ -200,8 +208,13 @@ class KeyStore:
                 return self._alarm(operation)
             case DefragmentRequest():
                 return DefragmentResponse()
-            case AccessSetRequest() | AccessGetRequest():
-                return self._execute_access(operation)
+            case (
+                AccessSetRequest()
+                | AccessGetRequest()
+                | AccountsSetRequest()
+                | AccountsGetRequest()
+            ):
+                return self._execute_access(operation, client)
             case (
                 DocumentRequest()
                 | StrategiesSetRequest()
@@ -212,10 +225,23 @@ class KeyStore:
             case _:
                 return self._execute_lease(operation, answer_bytes_max)
 
-    def _execute_access(self, operation: AccessSetRequest | AccessGetRequest) -> Result:
-        if isinstance(operation, AccessSetRequest):
-            return self.access.set(operation)
-        return self.access.get(operation)
+    def _execute_access(
+        self,
+        operation: AccessSetRequest | AccessGetRequest | AccountsSetRequest | AccountsGetRequest,
+        client: bytes,
+    ) -> Result:
+        match operation:
+            case AccessSetRequest():
+                return self.access.set(operation)
+            case AccessGetRequest():
+                return self.access.get(operation)
+            case AccountsSetRequest():
+                return self._accounts.set(operation)
+            case AccountsGetRequest():
+                is_admin = not client or self.access.may_administer(client)
+                return self._accounts.get(operation, is_admin=is_admin)
+            case _:
+                assert_never(operation)
 
     def _execute_document(
         self,

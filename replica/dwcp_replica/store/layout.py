@@ -12,6 +12,7 @@
     18  (nothing)                    settings for documents
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
+    1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
 Every value of a key is stored once: the newest in the Live record, and each older one in the event
 that replaced it. Compaction therefore only has to delete the oldest events, in order.
@@ -49,6 +50,7 @@ ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
+ACCOUNTS: Final = b"\x1f"
 
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""

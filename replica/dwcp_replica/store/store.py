@@ -13,7 +13,7 @@ The whole state is in `Records`. The first byte of a key is the kind of record:
     00  index, agreed time and counters      03  which machine a user embeds
     01  a session                            04  the state of that machine
     02  a stored answer                      05  the mode and the network reports
-    10 to 1a  keys, leases and others, see layout.py
+    10 to 1f  keys, leases and others, see layout.py
 """
 
 from __future__ import annotations

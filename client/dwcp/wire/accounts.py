@@ -1,0 +1,43 @@
+"""The gateways' users and roles. They are replicated state, but no key: no key operation sees them.
+
+The members store them as one value that they don't interpret (dwcp.gateway.accounts).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from dwcp.wire.signing import Count
+
+ACCOUNTS_BYTES_MAX: Final = 1024 * 1024
+
+
+class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get"):
+    """Ask for the accounts. Their data is left out if the client has this `version` already.
+
+    `serializable` is as in a RangeRequest.
+    """
+
+    version: Count = 0
+    serializable: bool = False
+
+
+class AccountsSetRequest(Struct, frozen=True, array_like=True, tag="accounts_set"):
+    """Replace the accounts if they still have this `version`. Requires admin rights."""
+
+    version: Count
+    enabled: bool
+    data: bytes
+
+
+class AccountsResponse(Struct, frozen=True, array_like=True, tag="accounts"):
+    """The accounts' version, which counts from 1, and whether gateways must authenticate callers.
+
+    `data` contains hashes of passwords, so only administrators get it.
+    """
+
+    version: Count = 1
+    enabled: bool = False
+    data: bytes | None = None

@@ -1,0 +1,49 @@
+"""The gateways' users and roles, as replicated state. See dwcp.wire.accounts."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dwcp.wire.accounts import (
+    ACCOUNTS_BYTES_MAX,
+    AccountsGetRequest,
+    AccountsResponse,
+    AccountsSetRequest,
+)
+from dwcp.wire.operations import Failure
+from dwcp_replica.store import failures
+from dwcp_replica.store.layout import ACCOUNTS, decoder, encode
+from dwcp_replica.store.undo import UndoRecords
+
+_DATA: Final = ACCOUNTS + b"d"
+"""A record of its own, because gateways ask for the version much more often than for the data."""
+_decode = decoder(AccountsResponse)
+
+
+class AccountTable:
+    """The accounts, as of the last executed entry."""
+
+    def __init__(self, records: UndoRecords) -> None:
+        self._records = records
+
+    def get(self, request: AccountsGetRequest, *, is_admin: bool) -> AccountsResponse:
+        """Return the version, and to an administrator who has another version also the data."""
+        head = self._head()
+        if not is_admin or request.version == head.version:
+            return head
+        return AccountsResponse(head.version, head.enabled, self._records.get(_DATA) or b"")
+
+    def set(self, request: AccountsSetRequest) -> AccountsResponse | Failure:
+        """Replace the accounts, unless they have changed since the client read them."""
+        if len(request.data) > ACCOUNTS_BYTES_MAX:
+            return failures.ACCOUNTS_TOO_LARGE
+        if request.version != self._head().version:
+            return failures.ACCOUNTS_CHANGED
+        head = AccountsResponse(request.version + 1, request.enabled)
+        self._records.set(ACCOUNTS, encode(head))
+        self._records.set(_DATA, request.data)
+        return head
+
+    def _head(self) -> AccountsResponse:
+        data = self._records.get(ACCOUNTS)
+        return AccountsResponse() if data is None else _decode(data)
