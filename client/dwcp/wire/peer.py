@@ -333,9 +333,13 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 
 
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
-    """A backup forwards client requests to the primary."""
+    """A backup forwards clients' requests, and its own, to the primary.
+
+    The first `overdue` of them have waited for a while, and the backup is timing them.
+    """
 
     envelopes: tuple[Envelope, ...]
+    overdue: Count = 0
 
 
 class Status(Struct, frozen=True, array_like=True, tag="status"):

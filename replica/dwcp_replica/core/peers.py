@@ -7,12 +7,17 @@ from typing import Final
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.peer import Forward, Status
 from dwcp_replica.core import catchup
+from dwcp_replica.core.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.core.state import Core
 
 HEARTBEATS_PER_TIMEOUT: Final = 4
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 FORWARD_MAX: Final = 256
 """The maximum number of waiting requests that a replica forwards to a new leader at once."""
+FORWARD_AGAIN_MAX: Final = 32
+"""The number of waiting requests that are repeated together with the overdue ones."""
+MEMBER_REQUEST_EVERY_MS: Final = 50
+"""On average, a leader takes one request of each other member in this time."""
 
 
 def heartbeat_every_ms(core: Core) -> int:
@@ -36,26 +41,76 @@ def status(core: Core) -> Status:
 
 
 def forward_waiting(core: Core) -> None:
-    """Forward the oldest waiting requests to the primary, as many as fit into one message."""
-    if not core.active or core.primary == core.me:
+    """Forward the oldest waiting requests to a new leader, as many as fit into one message."""
+    if _prepare_to_forward(core):
+        _forward(core, [], core.pool.waiting(FORWARD_MAX))
+
+
+def forward_overdue(core: Core) -> None:
+    """Forward requests again that have waited for a heartbeat, unless they are settled."""
+    before_ms = core.now_ms - heartbeat_every_ms(core)
+    core.pool.drop_settled(before_ms, core.now_ms)
+    if not _prepare_to_forward(core):
         return
+    oldest_ms = core.pool.oldest_ms()
+    if oldest_ms is not None and oldest_ms < before_ms:
+        _forward(core, core.pool.overdue(before_ms), core.pool.waiting(FORWARD_AGAIN_MAX))
+
+
+def _prepare_to_forward(core: Core) -> bool:
+    """Drop what only a leader keeps. Returns True if another member leads."""
+    if core.primary == core.me:
+        return False
+    core.pool.drop_other_members(core.signer.public_key, core.now_ms)
+    return core.active
+
+
+def _forward(core: Core, overdue: list[Envelope], others: list[Envelope]) -> None:
     envelopes: list[Envelope] = []
     room = FORWARD_BYTES_MAX
-    for envelope in core.pool.waiting(FORWARD_MAX):
+    for envelope in {one.digest(): one for one in (*overdue, *others)}.values():
         room -= len(envelope.body) + 256
-        if envelopes and room < 0:
+        if len(envelopes) == FORWARD_MAX or (envelopes and room < 0):
             break
         envelopes.append(envelope)
     if envelopes:
-        core.send(core.primary, Forward(tuple(envelopes)))
+        core.send(core.primary, Forward(tuple(envelopes), min(len(overdue), len(envelopes))))
 
 
 def on_forward(core: Core, sender: int, message: Forward) -> None:
-    """Process forwarded requests. Each is checked as if the client had sent it here."""
+    """Process forwarded requests. Each is checked as if the client had sent it here.
+
+    A liar could replay settled requests forever, so they are ignored. Backups drop them by the same
+    rule (`forward_overdue`).
+    """
     if core.transfer is not None or core.stateless:
         return  # without the state, this replica cannot tell whether they were already executed
-    for envelope in message.envelopes[:FORWARD_MAX]:
-        if not catchup.envelope_holds(core, envelope):
-            core.refuse(sender, message, "client-signature")
-            return
-        core.pool.add(envelope, core.now_ms)
+    pool = core.pool
+    for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
+        is_overdue = place < message.overdue
+        if not pool.knows(envelope.digest()):
+            if envelope.client in pool.members and not _has_turn(core, sender, envelope):
+                continue
+            if not catchup.envelope_holds(core, envelope):
+                core.refuse(sender, message, "client-signature")
+                return
+            if not pool.is_settled(envelope):
+                pool.add(envelope, core.now_ms, is_overdue=is_overdue)
+        if is_overdue:
+            pool.hurry(envelope)
+
+
+def _has_turn(core: Core, sender: int, envelope: Envelope) -> bool:
+    """True if this replica takes a member's request now. It then counts towards the member's rate.
+
+    A member can sign any number of valid requests. Only the leader takes them, and only from their
+    signer. So nobody else times them, and a liar cannot use them to make a leader look bad or busy.
+    """
+    if core.primary != core.me or core.record.member_with(envelope.client) != sender:
+        return False
+    burst_ms = PENDING_PER_MEMBER_MAX * MEMBER_REQUEST_EVERY_MS
+    due_ms = max(core.member_turn_ms.get(sender, -burst_ms), core.now_ms - burst_ms)
+    if due_ms >= core.now_ms:
+        return False
+    core.member_turn_ms[sender] = due_ms + MEMBER_REQUEST_EVERY_MS
+    return True

@@ -20,6 +20,7 @@ from dwcp.wire.peer import Entry, Header
 from dwcp_replica.core import empty_entries
 from dwcp_replica.core.chain import Point, Slot
 from dwcp_replica.core.epochs.triggers import switch_fault
+from dwcp_replica.core.request_pool import MEMBER_REQUEST_BYTES_MAX
 from dwcp_replica.core.state import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_BYTES_MAX, Core
 
 
@@ -106,6 +107,12 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
         return "batch-size"
     if len({envelope.digest() for envelope in batch.envelopes}) < len(batch.envelopes):
         return "twice"
+    # Otherwise a lying leader could fill each entry with requests that it signs itself.
+    of_members = [one for one in batch.envelopes if one.client in core.pool.members]
+    if len({one.client for one in of_members}) < len(of_members) or any(
+        len(one.body) > MEMBER_REQUEST_BYTES_MAX for one in of_members
+    ):
+        return "member-share"
     for envelope in batch.envelopes:
         if envelope.client not in core.client_keys:
             return "client"

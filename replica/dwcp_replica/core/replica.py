@@ -61,6 +61,7 @@ from dwcp_replica.core.pbft import driver as pbft
 from dwcp_replica.core.raft import driver as raft
 from dwcp_replica.core.raft.driver_state import Draw
 from dwcp_replica.core.raft.leader_role import set_learners
+from dwcp_replica.core.request_pool import IsSettled
 from dwcp_replica.core.restore import OwnState
 from dwcp_replica.core.standing import Standing
 from dwcp_replica.core.state_tree import StateTree
@@ -92,6 +93,8 @@ class Replica:
       are executed again, and no state is sent or fetched.
     - `keys`: all keys of the replica (default: only `signer`). The shell can add the next one.
     - `draw(bound)`: returns random numbers below `bound`. Raft and mute replicas need it.
+    - `is_settled(envelope)`: whether the state makes it useless to order a request
+      (`Store.is_settled`). Without it, only recently executed requests are recognised.
     """
 
     def __init__(
@@ -108,6 +111,7 @@ class Replica:
         draw: Draw | None = None,
         mute_for_good: bool = False,
         keys: Keys | None = None,
+        is_settled: IsSettled | None = None,
     ) -> None:
         self._keys = keys or Keys(signer)
         self._keeper = Keeper(genesis, verifier, Muteness(mute, mute_for_good))
@@ -115,6 +119,8 @@ class Replica:
         self._core = succession.first_core(
             self._keeper.past, me, first, self._keeper.muteness, state, draw
         )
+        if is_settled is not None:
+            self._core.pool.is_settled = is_settled
         self._started = False
         self._use_driver()
         self._replay(records, own)

@@ -1,100 +1,146 @@
-"""Client requests that wait for their place in the log.
+"""Requests that wait for their place in the log.
 
-There are limits for each client and for all together, and clients take turns. A client that sends
-too many requests thus neither fills the memory nor blocks the others.
+Each signer has a share of the pool, a turn in every batch, and a timer of its own. So a client that
+sends too many requests neither fills the memory nor blocks the others, and a leader cannot hide one
+client's request behind those of another. Members send requests too, such as network reports. Their
+shares are small.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 from dwcp.wire.envelope import Envelope
 
 PENDING_MAX: Final = 4096
 PENDING_PER_CLIENT_MAX: Final = 1024
+PENDING_PER_MEMBER_MAX: Final = 64
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 PENDING_BYTES_PER_CLIENT_MAX: Final = 64 * 1024 * 1024
+MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 EXECUTED_REMEMBERED_MAX: Final = 16_384
+
+IsSettled = Callable[[Envelope], bool]
+"""True if the state shows that a request was answered or will never be executed."""
+
+
+def _never(_envelope: Envelope) -> bool:
+    return False
 
 
 @dataclass(frozen=True, slots=True)
 class PendingRequest:
-    """A request and its time of arrival (core time)."""
+    """A request, and the bytes that it counts for."""
 
     envelope: Envelope
     digest: bytes
-    since_ms: int
     size: int
 
 
+@dataclass(slots=True)
+class _Share:
+    """One signer's requests in order of arrival, and since when the first has been the first."""
+
+    since_ms: int
+    waiting: OrderedDict[bytes, PendingRequest] = field(default_factory=OrderedDict)
+    bytes: int = 0
+
+    @property
+    def head(self) -> PendingRequest:
+        return next(iter(self.waiting.values()))
+
+
 class RequestPool:
-    """The waiting requests, in order of arrival for each client."""
+    """The waiting requests, in order of arrival for each signer. Times are core time."""
 
     def __init__(self) -> None:
-        self._waiting: dict[bytes, PendingRequest] = {}
-        self._queues: OrderedDict[bytes, OrderedDict[bytes, PendingRequest]] = OrderedDict()
-        self._count: dict[bytes, int] = {}
-        self._bytes: dict[bytes, int] = {}
+        self.members: frozenset[bytes] = frozenset()
+        """The keys of members, present and former."""
+        self.is_settled: IsSettled = _never
         self.bytes = 0
+        self._waiting: dict[bytes, PendingRequest] = {}
+        self._shares: OrderedDict[bytes, _Share] = OrderedDict()
+        """By signer. The share whose timer has run longest comes first."""
+        self._queues: OrderedDict[bytes, OrderedDict[bytes, PendingRequest]] = OrderedDict()
+        """The requests that are not in the log, by signer. The next turn comes first."""
         self._in_log: set[bytes] = set()
         self._executed: OrderedDict[bytes, int] = OrderedDict()
         self._executed_count = 0
-        self._head_since_ms = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, envelope: Envelope, now_ms: int) -> bool:
-        """Add a request. Returns False if it is already known or a limit is reached."""
-        digest = envelope.digest()
-        if digest in self._waiting or digest in self._executed or digest in self._in_log:
+    def knows(self, digest: bytes) -> bool:
+        """True if this request waits, is in the log, or was executed recently."""
+        return digest in self._waiting or digest in self._executed or digest in self._in_log
+
+    def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
+        """Add a request. Returns False if it is already known or its signer's share is used up.
+
+        If the pool is full, the signer with the largest share loses its newest request. An overdue
+        request can also take the place of its own signer's newest one.
+        """
+        digest, signer = envelope.digest(), envelope.client
+        if self.knows(digest):
             return False
-        count = self._count.get(envelope.client, 0)
-        if len(self._waiting) >= PENDING_MAX or count >= PENDING_PER_CLIENT_MAX:
+        if signer in self.members and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
-        waiting = PendingRequest(envelope, digest, now_ms, len(envelope.body) + 128)
-        size = self._bytes.get(envelope.client, 0) + waiting.size
-        if self.bytes + waiting.size > PENDING_BYTES_MAX or size > PENDING_BYTES_PER_CLIENT_MAX:
-            return False
-        if not self._waiting:
-            self._head_since_ms = now_ms
-        self._waiting[digest] = waiting
-        self._bytes[envelope.client] = size
-        self.bytes += waiting.size
-        self._count[envelope.client] = count + 1
-        self._enqueue(waiting)
+        request = PendingRequest(envelope, digest, len(envelope.body) + 128)
+        while (loser := self._must_yield(signer, request.size)) is not None:
+            if loser not in self._queues or (loser == signer and not is_overdue):
+                return False
+            self._remove(next(reversed(self._queues[loser].values())), now_ms)
+        share = self._shares.get(signer)
+        if share is None:
+            share = self._shares[signer] = _Share(now_ms)
+        share.waiting[digest] = self._waiting[digest] = request
+        share.bytes += request.size
+        self.bytes += request.size
+        self._enqueue(request)
         return True
 
+    def hurry(self, envelope: Envelope) -> None:
+        """Make a waiting request the next one of its signer, because a backup is timing it."""
+        queue = self._queues.get(envelope.client)
+        if queue is not None and envelope.digest() in queue:
+            queue.move_to_end(envelope.digest(), last=False)
+
     def take(self, bytes_max: int, count_max: int) -> list[Envelope]:
-        """Take the next requests to propose, in turns by client.
+        """Take the next requests to propose, in turns by signer. A member gets only one turn.
 
         Returns at least one if any waits.
         """
         batch: list[Envelope] = []
         size = 0
+        served: dict[bytes, OrderedDict[bytes, PendingRequest]] = {}
         while self._queues and len(batch) < count_max:
-            client, queue = next(iter(self._queues.items()))
-            digest, waiting = next(iter(queue.items()))
-            if batch and size + waiting.size > bytes_max:
+            signer, queue = next(iter(self._queues.items()))
+            digest, request = next(iter(queue.items()))
+            if batch and size + request.size > bytes_max:
                 break
             del queue[digest]
-            self._queues.move_to_end(client)
             if not queue:
-                del self._queues[client]
-            batch.append(waiting.envelope)
-            size += waiting.size
+                del self._queues[signer]
+            elif signer in self.members:
+                served[signer] = self._queues.pop(signer)
+            else:
+                self._queues.move_to_end(signer)
+            batch.append(request.envelope)
+            size += request.size
+        self._queues.update(served)
         return batch
 
     def proposed(self, digests: Iterable[bytes]) -> None:
         """These requests are in the log now, so they are not proposed again."""
         for digest in digests:
             self._in_log.add(digest)
-            waiting = self._waiting.get(digest)
-            if waiting is not None:
-                self._unqueue(waiting)
+            request = self._waiting.get(digest)
+            if request is not None:
+                self._unqueue(request)
 
     def dropped(self, digests: Iterable[bytes]) -> None:
         """These requests were removed from the log.
@@ -103,36 +149,47 @@ class RequestPool:
         """
         for digest in digests:
             self._in_log.discard(digest)
-            waiting = self._waiting.get(digest)
-            if waiting is not None:
-                self._enqueue(waiting)
+            request = self._waiting.get(digest)
+            if request is not None:
+                self._enqueue(request)
 
     def executed(self, digests: Iterable[bytes], now_ms: int) -> None:
         """These requests were executed."""
-        head = next(iter(self._waiting), None)
         for digest in digests:
             self._in_log.discard(digest)
-            waiting = self._waiting.pop(digest, None)
-            if waiting is not None:
-                self._unqueue(waiting)
-                self._uncount(waiting)
+            request = self._waiting.get(digest)
+            if request is not None:
+                self._remove(request, now_ms)
             self._executed_count += 1
             self._executed[digest] = self._executed_count
-        if head not in self._waiting:
-            self._head_since_ms = now_ms
         while len(self._executed) > EXECUTED_REMEMBERED_MAX:
             self._executed.popitem(last=False)
+
+    def drop_settled(self, before_ms: int, now_ms: int) -> None:
+        """Drop the settled requests whose timers began before `before_ms`.
+
+        A leader rightly ignores them, so they must not count against it.
+        """
+        for share in list(self._overdue(before_ms)):
+            while share.waiting and self.is_settled(share.head.envelope):
+                self._remove(share.head, now_ms)
+
+    def drop_other_members(self, me: bytes, now_ms: int) -> None:
+        """Drop the requests of other members. Only they and the leader keep those."""
+        for signer in sorted(self._shares.keys() & self.members - {me}):
+            for request in list(self._shares[signer].waiting.values()):
+                self._remove(request, now_ms)
 
     def clear(self) -> None:
         """Drop all requests: they may have been executed without this replica noticing.
 
         Clients send them again.
         """
-        for waiting in list(self._waiting.values()):
-            self._unqueue(waiting)
-            self._uncount(waiting)
         self._waiting.clear()
+        self._shares.clear()
+        self._queues.clear()
         self._in_log.clear()
+        self.bytes = 0
 
     @property
     def has_unproposed(self) -> bool:
@@ -150,43 +207,69 @@ class RequestPool:
         return digest in self._in_log or (executed > 0 and recent)
 
     def oldest_ms(self) -> int | None:
-        """Since when the oldest request has been the oldest one, or None.
+        """When the timer began that has run longest, or None.
 
-        The timer runs for one request at a time (Castro and Liskov 1999, section 4.4). As long as
-        requests are executed in order, there is no reason to replace the primary. If the primary
-        ignores a request, that request remains the oldest.
+        For each signer, a timer runs for one request at a time (Castro and Liskov 1999, section
+        4.4). A long queue is thus no reason to replace the leader. If the leader ignores a request,
+        that request remains its signer's oldest, whatever else is executed.
         """
-        return self._head_since_ms if self._waiting else None
+        for share in self._shares.values():
+            return share.since_ms
+        return None
+
+    def overdue(self, before_ms: int) -> list[Envelope]:
+        """The requests whose timers began before `before_ms`, unless they are in the log."""
+        heads = (share.head for share in self._overdue(before_ms))
+        return [head.envelope for head in heads if head.digest not in self._in_log]
 
     def waiting(self, limit: int) -> list[Envelope]:
         """The oldest waiting requests that are not in the log."""
-        found: list[Envelope] = []
-        for waiting in self._waiting.values():
-            if waiting.digest not in self._in_log:
-                found.append(waiting.envelope)
-                if len(found) == limit:
-                    break
-        return found
+        found = (one.envelope for one in self._waiting.values() if one.digest not in self._in_log)
+        return list(islice(found, limit))
 
-    def _enqueue(self, waiting: PendingRequest) -> None:
-        queue = self._queues.setdefault(waiting.envelope.client, OrderedDict())
-        queue[waiting.digest] = waiting
+    def _overdue(self, before_ms: int) -> Iterator[_Share]:
+        for share in self._shares.values():
+            if share.since_ms >= before_ms:
+                return
+            yield share
 
-    def _unqueue(self, waiting: PendingRequest) -> None:
-        queue = self._queues.get(waiting.envelope.client)
+    def _must_yield(self, signer: bytes, size: int) -> bytes | None:
+        """The signer that must give up a request before this one fits, or None if it fits."""
+        shares, own = self._shares, self._shares.get(signer)
+        count, size_bytes = (1, size) if own is None else (len(own.waiting) + 1, own.bytes + size)
+        count_max = PENDING_PER_MEMBER_MAX if signer in self.members else PENDING_PER_CLIENT_MAX
+        if count > count_max or size_bytes > PENDING_BYTES_PER_CLIENT_MAX:
+            return signer
+        if len(self._waiting) >= PENDING_MAX:
+            largest = max(shares, key=lambda key: len(shares[key].waiting))
+            return largest if len(shares[largest].waiting) > count else signer
+        if self.bytes + size > PENDING_BYTES_MAX:
+            largest = max(shares, key=lambda key: shares[key].bytes)
+            return largest if shares[largest].bytes > size_bytes else signer
+        return None
+
+    def _enqueue(self, request: PendingRequest) -> None:
+        queue = self._queues.setdefault(request.envelope.client, OrderedDict())
+        queue[request.digest] = request
+
+    def _unqueue(self, request: PendingRequest) -> None:
+        queue = self._queues.get(request.envelope.client)
         if queue is None:
             return
-        queue.pop(waiting.digest, None)
+        queue.pop(request.digest, None)
         if not queue:
-            del self._queues[waiting.envelope.client]
+            del self._queues[request.envelope.client]
 
-    def _uncount(self, waiting: PendingRequest) -> None:
-        client = waiting.envelope.client
-        self.bytes -= waiting.size
-        self._bytes[client] -= waiting.size
-        left = self._count[client] - 1
-        if left:
-            self._count[client] = left
-        else:
-            del self._count[client]
-            del self._bytes[client]
+    def _remove(self, request: PendingRequest, now_ms: int) -> None:
+        signer = request.envelope.client
+        share = self._shares[signer]
+        was_timed = share.head is request
+        self._unqueue(request)
+        del self._waiting[request.digest], share.waiting[request.digest]
+        share.bytes -= request.size
+        self.bytes -= request.size
+        if not share.waiting:
+            del self._shares[signer]
+        elif was_timed:
+            share.since_ms = now_ms
+            self._shares.move_to_end(signer)

@@ -17,7 +17,7 @@ class Standing(Struct, frozen=True, kw_only=True):
       directory's.
     - `sealed`: this epoch has ended here, and the next one is being decided.
     - `waiting`: entries before the epoch's start are being fetched.
-    - `waits_since_ms`: since when the oldest request has been the oldest (core time).
+    - `waits_since_ms`: since when a request has been its signer's oldest (core time).
     - `unchecked_bytes`: the size of messages that are stored until they can be checked.
     """
 

@@ -113,6 +113,7 @@ class Core:
         self.ending = EpochEnd()
         self.past_evidence: dict[int, EvidenceFound] = {}
         self.pool = RequestPool()
+        self.pool.members = self.client_keys - {client.key for client in record.clients}
         self.budget = Budget(self.n)
         self.evidence: dict[int, EvidenceFound] = {}
         self._begin_log(record)
@@ -193,6 +194,8 @@ class Core:
         self.fetch_failed: set[int] = set()
         """The members that have not answered since a request to them timed out."""
         self.allowance: dict[int, tuple[int, int]] = {}
+        self.member_turn_ms: dict[int, int] = {}
+        """From when on the leader takes the next request of each member."""
         self.view_since_ms = 0
         self.progress_ms = 0
         self.change_timer_ms: int | None = None

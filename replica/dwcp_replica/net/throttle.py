@@ -14,6 +14,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.wire.epochs import FetchValue
+from dwcp.wire.peer import Forward, PeerMessage
+
 FALSE: Final = frozenset({"signature", "header-signature", "client-signature"})
 """Reasons for a refusal (core.effects.MessageRefused) that no honest member gives."""
 FALSE_FACTOR: Final = 50
@@ -29,6 +32,13 @@ Honest members send a whole window of them at once, and their votes wait behind 
 """
 CHECK_S: Final = 0.00005
 """About what it takes to check one signature."""
+FORWARDED_S: Final = 0.00025
+FORWARDED_BYTE_S: Final = 5e-8
+"""About what it takes to decode a forwarded request and look it up, besides its signature."""
+DECODED_BYTES_MAX: Final = 64 * 1024
+"""This many bytes hold the most operations that a request may have. More cost little to decode."""
+FETCH_VALUE_EVERY_S: Final = 0.1
+"""The answer contains a quorum of SEALs. An honest member asks again with each heartbeat."""
 PAUSE_S_MAX: Final = 1.0
 FORGER_S: Final = 5.0
 """How long a member is treated as a forger after an invalid signature."""
@@ -47,6 +57,7 @@ class Throttle:
         self._forged_s: dict[int, float] = {}
         self._used_s: dict[int, tuple[float, float]] = {}
         """What each member has cost beyond its share, and when that was computed."""
+        self._fetch_value_s: dict[int, float] = {}
 
     def pause_s(
         self,
@@ -66,6 +77,22 @@ class Throttle:
             return 0.0
         refused_s = self._until_s.get(member, now_s) - now_s
         return min(PAUSE_S_MAX, max(refused_s, over_s))
+
+    def takes(self, member: int, message: PeerMessage, now_s: float) -> bool:
+        """False if a message comes too soon after the last of its kind.
+
+        Also charges for the work that the size of a message does not show.
+        """
+        if type(message) is Forward:
+            # `pause_s` has charged for one small request
+            size_bytes = sum([min(len(one.body), DECODED_BYTES_MAX) for one in message.envelopes])
+            more = max(0, len(message.envelopes) - 1)
+            self.charge(member, more * FORWARDED_S + size_bytes * FORWARDED_BYTE_S, now_s)
+        elif type(message) is FetchValue:
+            if now_s < self._fetch_value_s.get(member, now_s):
+                return False
+            self._fetch_value_s[member] = now_s + FETCH_VALUE_EVERY_S
+        return True
 
     def charge(self, member: int, cost_s: float, now_s: float) -> float:
         """Count processor time. Returns the seconds until the member is within its share again."""

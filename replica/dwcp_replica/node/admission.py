@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -18,7 +17,6 @@ from dwcp.wire.envelope import (
     EnvelopeBody,
     Rejected,
     Reply,
-    decode_body,
     reply_signing_bytes,
     signed_refusal,
 )
@@ -45,24 +43,17 @@ from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.core.effects import Submit
-from dwcp_replica.core.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
 from dwcp_replica.node.engine import Engine
 from dwcp_replica.node.hooks import ReplyHook
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.node.read_queue import ReadQueue, read_query
-from dwcp_replica.node.signatures import CLIENTS, SignatureFinder, SignatureGate
+from dwcp_replica.node.signatures import SignatureFinder, SignatureGate
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
+from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.watch_events import PulledEvents
 
-PENDING_BUSY: Final = PENDING_MAX * 3 // 4
-"""Clients must wait above this many pending requests. The rest is reserved for forwarded ones."""
-PER_CLIENT_BUSY: Final = PENDING_PER_CLIENT_MAX // 2
 RETRY_AFTER_MS: Final = 100
-PUT_AGAIN_S: Final = 1.0
-"""A repeated envelope goes to the engine again only after this long: it may have left its pool."""
-IN_FLIGHT_S_MAX: Final = 60.0
-"""After this long an envelope no longer counts against its client: it may have been dropped."""
 
 
 class Admission:
@@ -98,9 +89,7 @@ class Admission:
         self._supervisor = supervisor
         self.reads = ReadQueue(store)
         self.pulls = PendingPulls(store, self._page, self._denied)
-        self._in_flight: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
-        self._put_s: dict[bytes, float] = {}
-        self._per_client: Counter[bytes] = Counter()
+        self._rules = AdmissionRules(store)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Answer under this record, with this key, from now on."""
@@ -122,25 +111,21 @@ class Admission:
 
     def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
         """Accept an envelope, or answer it at once; see ClientService."""
-        request = envelope.digest()
-        try:
-            body = decode_body(envelope.body)
-        except (msgspec.DecodeError, RecursionError) as error:
-            message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
-            return self._reject(envelope, RefusalReason.MALFORMED, message, answer)
-        refusal = self._store.check(envelope, body)
-        is_new = refusal is not None and refusal.reason is RefusalReason.UNKNOWN_CLIENT
-        is_new = is_new and self.is_client(envelope.client)  # its epoch is not executed yet
-        if refusal is not None and not is_new:
-            return self._refuse(envelope, refusal, answer)
-        if is_new or self._is_busy(envelope.client, request):
+        is_client = self.is_client(envelope.client)
+        found = self._rules.check(
+            envelope, self._engine.pending, time.monotonic(), is_client=is_client
+        )
+        if isinstance(found, Refusal):
+            return self._refuse(envelope, found, answer)
+        if isinstance(found, Verdict) or self._engine.disk_full:
             self._metrics.busy.inc()
-            return answer(self._busy(request, envelope.sig))
+            return answer(self._busy(envelope.digest(), envelope.sig))
+        body = found
         check = self._questions.envelope(envelope)
 
         def judged(holds: bool) -> None:
             if holds:
-                self._take(envelope, body, request, answer)
+                self._take(envelope, body, answer)
             else:
                 message = "the client's signature on the envelope does not verify"
                 self._reject(envelope, SIGNATURE, message, answer)
@@ -204,7 +189,7 @@ class Admission:
         """Answer the clients that wait for these requests."""
         shared: list[Outcome] = []
         for outcome in outcomes:
-            since = self._forget(outcome.request)
+            since = self._rules.forget(outcome.request)
             if since is not None:
                 self._metrics.committed(time.monotonic() - since)
             if len(outcomes) > 1 and self._may_share(outcome):
@@ -236,62 +221,17 @@ class Admission:
             self.replies.deliver_shared(client, session, SharedReplies(tuple(replies)))
 
     def _take(
-        self,
-        envelope: Envelope,
-        body: EnvelopeBody,
-        request: bytes,
-        answer: Callable[[Answer], None],
+        self, envelope: Envelope, body: EnvelopeBody, answer: Callable[[Answer], None]
     ) -> None:
-        match self._store.lookup(envelope, body):
+        match self._rules.take(envelope, body, time.monotonic()):
             case Outcome() as known:
                 reply = self._reply(known)
                 if reply is not None:
                     answer(reply)
             case Refusal() as refusal:
                 self._refuse(envelope, refusal, answer)
-            case None:
-                if self._remember(envelope.client, request):
-                    self._engine.inbox.put(Submit(envelope))
-
-    def _is_busy(self, client: bytes, request: bytes) -> bool:
-        self._expire()
-        if request in self._in_flight:
-            return False
-        waiting = self._gate.waiting(CLIENTS)
-        return (
-            self._engine.disk_full
-            or self._store.target is not None
-            or self._engine.pending + waiting >= PENDING_BUSY
-            or self._per_client[client] >= PER_CLIENT_BUSY
-        )
-
-    def _remember(self, client: bytes, request: bytes) -> bool:
-        """True if the envelope should go to the engine: it is new, or was sent a while ago."""
-        now_s = time.monotonic()
-        if request not in self._in_flight:
-            self._in_flight[request] = (client, now_s)
-            self._per_client[client] += 1
-        elif now_s - self._put_s.get(request, 0.0) < PUT_AGAIN_S:
-            return False
-        self._put_s[request] = now_s
-        return True
-
-    def _forget(self, request: bytes) -> float | None:
-        self._put_s.pop(request, None)
-        client, since = self._in_flight.pop(request, (None, None))
-        if client is not None:
-            self._per_client[client] -= 1
-            if not self._per_client[client]:
-                del self._per_client[client]
-        return since
-
-    def _expire(self) -> None:
-        oldest_s = time.monotonic() - IN_FLIGHT_S_MAX
-        while self._in_flight:
-            request, (_, since) = next(iter(self._in_flight.items()))
-            if since > oldest_s:
-                return
-            self._forget(request)
+            case Verdict.SUBMIT:
+                self._engine.inbox.put(Submit(envelope))
 
     def _refuse(
         self, envelope: Envelope, refusal: Refusal, answer: Callable[[Answer], None]

@@ -6,13 +6,8 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
 
-import msgspec
-
-from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.epochs import FetchValue
-from dwcp.wire.peer import Append, Forward, PeerMessage, PrePrepare
+from dwcp.wire.peer import Append, PeerMessage, PrePrepare
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.core.effects import Received
@@ -20,9 +15,6 @@ from dwcp_replica.net.throttle import CHECK_S, Throttle
 from dwcp_replica.node.inbox import HELD_MAX, Inbox
 from dwcp_replica.node.signatures import SignatureFinder, SignatureGate, is_quick
 from dwcp_replica.store import Store
-
-FETCH_VALUE_EVERY_S: Final = 0.1
-"""The answer contains a quorum of SEALs. An honest member asks again with each heartbeat."""
 
 
 class Intake:
@@ -49,7 +41,6 @@ class Intake:
         self._metrics = metrics
         self._leads = leads
         self._throttle = Throttle()
-        self._fetch_value_s: dict[int, float] = {}
         self.enter(record)
 
     def enter(self, record: EpochRecord) -> None:
@@ -83,6 +74,8 @@ class Intake:
         self._take(sender, message, size_bytes)
 
     def _take(self, sender: int, message: PeerMessage, size_bytes: int) -> None:
+        if not self._throttle.takes(sender, message, time.monotonic()):
+            return
         held = (sender, size_bytes)
         self._inbox.hold(*held)
         if is_quick(message, size_bytes) and not self._gate.waiting(sender):
@@ -96,23 +89,4 @@ class Intake:
             self._throttle.charge(sender, count * CHECK_S, time.monotonic())
 
     def _pass_on(self, sender: int, message: PeerMessage, held: tuple[int, int]) -> None:
-        if isinstance(message, Forward):
-            message = Forward(tuple(filter(self._is_fresh, message.envelopes)))
-            if not message.envelopes:
-                self._inbox.drop(*held)
-                return
-        elif isinstance(message, FetchValue):
-            now_s = time.monotonic()
-            if now_s < self._fetch_value_s.get(sender, now_s):
-                self._inbox.drop(*held)
-                return
-            self._fetch_value_s[sender] = now_s + FETCH_VALUE_EVERY_S
         self._inbox.put(Received(sender, message), held)
-
-    def _is_fresh(self, envelope: Envelope) -> bool:
-        """False if the request was already answered. A liar could otherwise replay it forever."""
-        try:
-            body = decode_body(envelope.body)
-        except msgspec.DecodeError:
-            return False
-        return self._store.lookup(envelope, body) is None

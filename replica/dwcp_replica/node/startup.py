@@ -103,6 +103,7 @@ def recover(
         own=OwnState(applied, state.records.digest()),
         draw=_DICE.randrange,
         keys=keys,
+        is_settled=store.is_settled,
     )
     checkpoints.stable(core.stable_index)
     return Recovered(

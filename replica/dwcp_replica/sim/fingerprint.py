@@ -19,7 +19,9 @@ from msgspec import Struct
 ATOMS: Final = (int, bytes, str, bool, float, type(None))
 SIGNATURES: Final = frozenset({"sig", "votes"})
 """Fields that depend on other fields."""
-MACHINERY: Final = frozenset({"signer", "verifier", "_draw", "draw", "out", "_driver", "_handlers"})
+MACHINERY: Final = frozenset(
+    {"signer", "verifier", "_draw", "draw", "out", "_driver", "_handlers", "is_settled"}
+)
 """Attributes of an engine that never change, or are empty between two steps."""
 
 Plain = Any

@@ -14,10 +14,10 @@ from dwcp.reply_checker import ReplicaMessage
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Envelope,
+    EnvelopeBody,
     Rejected,
     Reply,
     decode_batch,
-    decode_body,
     reply_signing_bytes,
     signed_refusal,
 )
@@ -67,6 +67,7 @@ from dwcp_replica.sim.liar import Liar
 from dwcp_replica.sim.observer import Observer
 from dwcp_replica.sim.process import Process
 from dwcp_replica.sim.world import Machine, World
+from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
@@ -166,6 +167,7 @@ class Host:
         self.records = MemoryRecords(self.committed)
         self.store = Store(self.genesis, limits.STORE, self.records)
         self.checkpoints = CheckpointStore(self.store)
+        self._admission = AdmissionRules(self.store)
         applied = None if self.store.target else self.store.applied_index
         self.core = Replica(
             genesis=self.genesis,
@@ -178,6 +180,7 @@ class Host:
             state=self.checkpoints,
             own=OwnState(applied, self.records.digest()),
             draw=self._draw,
+            is_settled=self.store.is_settled,
         )
         self.store.enter(self.core.standing().record)
         self.checkpoints.stable(self.core.stable_index)
@@ -299,11 +302,16 @@ class Host:
         """A client's request arrives."""
         if not self.up or (self.liar is not None and not self.liar.take(envelope)):
             return
-        if self.store.target is not None:
-            return  # without the state, the member cannot recognise repeated requests
-        body = decode_body(envelope.body)
-        found = self.store.check(envelope, body) or self.store.lookup(envelope, body)
-        if isinstance(found, Outcome):
+        now_s, is_client = self.clock_ms / 1000, self.record.has_client(envelope.client)
+        checked = self._admission.check(envelope, self.core.pending, now_s, is_client=is_client)
+        found: Outcome | Refusal | Verdict
+        if isinstance(checked, EnvelopeBody):
+            found = self._admission.take(envelope, checked, now_s)
+        else:
+            found = checked
+        if found is Verdict.SUBMIT:
+            self.feed(Submit(envelope))
+        elif isinstance(found, Outcome):
             self._answer(found)
         elif isinstance(found, Refusal):
             words = (found.reason, found.failure.message)
@@ -311,8 +319,7 @@ class Host:
             rejected = Rejected(envelope.digest(), *words, self.record.epoch, number, bytes(64))
             signed = signed_refusal(rejected, self.scope, self.signer, envelope.sig)
             self._send_to_client(envelope.client, signed)
-        else:
-            self.feed(Submit(envelope))
+        # A busy member does not answer here. The client repeats its request anyway.
 
     def query(self, query: Query) -> None:
         """A client's fast read arrives."""
@@ -449,6 +456,7 @@ class Host:
         outcomes = self.store.apply(index, decode_batch(entry.body))
         self.observer.executed(self, index, entry.header.hash(), outcomes)
         for outcome in outcomes:
+            self._admission.forget(outcome.request)
             self._answer(outcome)
         self.reads.answer_pulls()
         state = None

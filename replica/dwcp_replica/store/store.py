@@ -226,6 +226,14 @@ class Store:
             case _:
                 return self._refused.get(request)
 
+    def is_settled(self, envelope: Envelope) -> bool:
+        """True if a request was answered or will never be executed, so nobody need order it."""
+        try:
+            body = decode_body(envelope.body)
+        except (msgspec.DecodeError, RecursionError):
+            return True
+        return self.lookup(envelope, body) is not None
+
     def read(self, client: bytes, operations: Sequence[Read]) -> tuple[int, bytes]:
         """Execute a client's reads without the log. Returns the revision and the encoded results.
 

@@ -3,8 +3,12 @@ from __future__ import annotations
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.core.request_pool import (
     EXECUTED_REMEMBERED_MAX,
+    MEMBER_REQUEST_BYTES_MAX,
+    PENDING_BYTES_MAX,
+    PENDING_BYTES_PER_CLIENT_MAX,
     PENDING_MAX,
     PENDING_PER_CLIENT_MAX,
+    PENDING_PER_MEMBER_MAX,
     RequestPool,
 )
 
@@ -99,3 +103,55 @@ def test_what_was_lately_executed_is_not_proposed_again() -> None:
     assert pool.stale(e.digest())
     pool.executed([envelope(2, i).digest() for i in range(EXECUTED_REMEMBERED_MAX // 2)], 2)
     assert not pool.stale(e.digest()), "a backup that lags must not refuse what others forgot"
+
+
+def test_a_full_pool_makes_room_for_another_client() -> None:
+    pool = RequestPool()
+    for client in range(PENDING_MAX // PENDING_PER_CLIENT_MAX):
+        for i in range(PENDING_PER_CLIENT_MAX):
+            pool.add(envelope(client, i), 0)
+    taken = sum(pool.add(envelope(9, i), 0) for i in range(PENDING_PER_CLIENT_MAX))
+    assert taken == PENDING_MAX // 5
+    assert len(pool) == PENDING_MAX
+    assert envelope(9, 0) in pool.take(1 << 20, 5)
+
+
+def test_a_pool_that_is_full_of_bytes_makes_room_for_another_client() -> None:
+    pool, body = RequestPool(), bytes(PENDING_BYTES_PER_CLIENT_MAX - 128)
+    for client in range(PENDING_BYTES_MAX // PENDING_BYTES_PER_CLIENT_MAX):
+        assert pool.add(Envelope(bytes([client]) * 32, body, bytes(64)), 0)
+    assert pool.add(envelope(9, 0), 0)
+    assert pool.bytes <= PENDING_BYTES_MAX
+
+
+def test_another_signers_requests_do_not_restart_a_timer() -> None:
+    pool = RequestPool()
+    fillers = [envelope(1, i) for i in range(3)]
+    for filler in fillers:
+        pool.add(filler, 0)
+    pool.add(envelope(2, 0), 10)
+    pool.executed([fillers[0].digest()], 1000)
+    assert pool.oldest_ms() == 10
+
+
+def test_an_overdue_request_finds_room_and_goes_first() -> None:
+    pool = RequestPool()
+    for i in range(PENDING_PER_CLIENT_MAX):
+        pool.add(envelope(1, i), 0)
+    timed = envelope(1, 9999)
+    assert not pool.add(timed, 0)
+    assert pool.add(timed, 0, is_overdue=True)
+    pool.hurry(timed)
+    assert len(pool) == PENDING_PER_CLIENT_MAX
+    assert pool.take(1 << 20, 1) == [timed]
+
+
+def test_a_member_has_a_small_share_and_one_turn_in_a_batch() -> None:
+    pool = RequestPool()
+    pool.members = frozenset({envelope(1, 0).client})
+    assert not pool.add(envelope(1, 0, size=MEMBER_REQUEST_BYTES_MAX), 0)
+    assert sum(pool.add(envelope(1, i), 0) for i in range(100)) == PENDING_PER_MEMBER_MAX
+    for i in range(2):
+        pool.add(envelope(2, i), 0)
+    assert pool.take(1 << 20, 10) == [envelope(1, 0), envelope(2, 0), envelope(2, 1)]
+    assert pool.take(1 << 20, 10) == [envelope(1, 1)]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.peer import Forward
 from dwcp_replica.net.throttle import (
     BURST_S,
     BYTE_S,
     FORGER_S,
+    FORWARDED_S,
     MESSAGE_S,
     PAUSE_S_MAX,
     SHARE,
@@ -65,3 +68,12 @@ def test_a_busy_honest_member_is_never_slowed_down() -> None:
     throttle = Throttle()
     pauses = {throttle.pause_s(1, 5_000, number / 800) for number in range(60 * 800)}
     assert pauses == {0.0}
+
+
+def test_forwarded_requests_are_charged_one_by_one() -> None:
+    throttle, taken = Throttle(), 0
+    flood = Forward((Envelope(bytes(32), bytes(100), bytes(64)),) * 250)
+    while not throttle.pause_s(1, 250 * 200, 0.0):
+        assert throttle.takes(1, flood, 0.0)
+        taken += 250
+    assert taken <= BURST_S / FORWARDED_S + 250

@@ -127,6 +127,8 @@ def _carry(old: Core, new: Core) -> None:
     """Carry over what outlives an epoch. Reads that still wait for a leader's confirmation fail."""
     old.out.reads += [ReadAnswer(read.token, None) for read in old.raft.reads]
     new.out = old.out
+    old.pool.members |= new.pool.members
+    old.pool.members -= {client.key for client in new.record.clients}
     new.pool = old.pool
     new.client_keys |= old.client_keys  # requests of former clients may still be waiting
     new.transfer, new.stateless = old.transfer, old.stateless

@@ -105,9 +105,7 @@ def heartbeat(core: Core) -> None:
     core.final_at_heartbeat = core.final
     if core.my_checkpoint is not None and core.my_checkpoint.header.index > core.low:
         core.broadcast(core.my_checkpoint)
-    oldest = core.pool.oldest_ms()
-    if oldest is not None and core.now_ms - oldest > peers.heartbeat_every_ms(core):
-        peers.forward_waiting(core)
+    peers.forward_overdue(core)
 
 
 def readmit(core: Core) -> None:

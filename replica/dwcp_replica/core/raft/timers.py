@@ -86,9 +86,7 @@ def heartbeat(core: Core) -> None:
         readmit(core)
     if core.my_checkpoint is not None and core.my_checkpoint.header.index > core.low:
         core.broadcast(core.my_checkpoint)
-    oldest = core.pool.oldest_ms()
-    if oldest is not None and core.now_ms - oldest > peers.heartbeat_every_ms(core):
-        peers.forward_waiting(core)
+    peers.forward_overdue(core)
     if (reason := leader_failure.panic_reason(core)) is not None:
         role.panic(core, reason)  # this comes last because it may end the epoch
 

@@ -280,7 +280,7 @@ def test_a_leader_that_passes_a_client_over_is_replaced() -> None:
     talk = lives()
     talk.submit(0, "a", "1")
     talk.deliver()
-    talk.replicas[0]._core.pool.add = lambda _envelope, _now_ms: False  # type: ignore[method-assign]
+    talk.replicas[0]._core.pool.add = lambda *_, **__: False  # type: ignore[method-assign]
     for member in (1, 2, 3):
         talk.submit(member, "b", "2")
     talk.wait(3000)

@@ -1,0 +1,111 @@
+"""Decides which envelopes from clients reach the engine: valid and new ones, within fair limits.
+
+The replica process and the simulator both use these rules. The caller checks the signature between
+`check` and `take`, and passes a monotonic time in seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from enum import Enum
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
+from dwcp.wire.operations import Failure
+from dwcp_replica.core.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
+from dwcp_replica.store.refusals import Refusal
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Outcome, Store
+
+PENDING_BUSY: Final = PENDING_MAX * 3 // 4
+"""Above this many pending requests, each client gets only an equal share of them."""
+PER_CLIENT_BUSY: Final = PENDING_PER_CLIENT_MAX // 2
+SUBMIT_AGAIN_S: Final = 1.0
+"""A repeated envelope goes to the engine again only after this long: it may have left its pool."""
+IN_FLIGHT_S_MAX: Final = 60.0
+"""After this long an envelope no longer counts against its client: it may have been dropped."""
+_NOT_A_CLIENT: Final = Refusal(
+    RefusalReason.UNKNOWN_CLIENT,
+    Failure(7, "this is the key of a member, not of a client: use a declared identity"),
+)
+
+
+class Verdict(Enum):
+    """What to do with an envelope that gets no final answer now."""
+
+    BUSY = "tell the client to send it again later"
+    SUBMIT = "pass it to the engine"
+    SUBMITTED = "nothing: the engine has just got it"
+
+
+class AdmissionRules:
+    """The envelopes that this member has admitted and not executed yet."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._in_flight: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
+        self._submitted_s: dict[bytes, float] = {}
+        self._per_client: Counter[bytes] = Counter()
+
+    def check(
+        self, envelope: Envelope, pending: int, now_s: float, *, is_client: bool
+    ) -> EnvelopeBody | Refusal | Verdict:
+        """Return the body if the signature is worth checking, or else a refusal or BUSY.
+
+        `pending` is the number of requests in the engine's pool. `is_client` says whether the
+        newest epoch record names the signer as a client.
+        """
+        try:
+            body = decode_body(envelope.body)
+        except (msgspec.DecodeError, RecursionError) as error:
+            message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
+            return Refusal(RefusalReason.MALFORMED, Failure(3, message))
+        refusal = self._store.check(envelope, body)
+        if refusal is not None:
+            is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client
+            return Verdict.BUSY if is_new else refusal  # a new client's epoch is not executed yet
+        if not is_client and self._store.record.member_with(envelope.client) is not None:
+            return _NOT_A_CLIENT  # a liar must not make other members time its own requests
+        return Verdict.BUSY if self._is_busy(envelope, pending, now_s) else body
+
+    def take(
+        self, envelope: Envelope, body: EnvelopeBody, now_s: float
+    ) -> Outcome | Refusal | Verdict:
+        """Return the known answer to an envelope with a valid signature, or whether to submit."""
+        known = self._store.lookup(envelope, body)
+        if known is not None:
+            return known
+        request = envelope.digest()
+        if request not in self._in_flight:
+            self._in_flight[request] = (envelope.client, now_s)
+            self._per_client[envelope.client] += 1
+        elif now_s - self._submitted_s[request] < SUBMIT_AGAIN_S:
+            return Verdict.SUBMITTED
+        self._submitted_s[request] = now_s
+        return Verdict.SUBMIT
+
+    def forget(self, request: bytes) -> float | None:
+        """A request was executed. Returns when it was admitted, or None if it was not."""
+        self._submitted_s.pop(request, None)
+        client, since_s = self._in_flight.pop(request, (None, None))
+        if client is not None:
+            self._per_client[client] -= 1
+            if not self._per_client[client]:
+                del self._per_client[client]
+        return since_s
+
+    def _is_busy(self, envelope: Envelope, pending: int, now_s: float) -> bool:
+        while self._in_flight:
+            request, (_, since_s) = next(iter(self._in_flight.items()))
+            if since_s > now_s - IN_FLIGHT_S_MAX:
+                break
+            self.forget(request)
+        if envelope.digest() in self._in_flight:
+            return False
+        share = PER_CLIENT_BUSY
+        if pending >= PENDING_BUSY:
+            # Room for one more client stays free, so that the others cannot lock it out.
+            share = min(share, max(1, PENDING_BUSY // (len(self._per_client) + 1)))
+        return self._store.target is not None or self._per_client[envelope.client] >= share
