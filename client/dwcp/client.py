@@ -30,7 +30,7 @@ from dwcp.calls import Calls, as_bytes
 from dwcp.connection import Connection, Incoming
 from dwcp.deadlines import Deadlines
 from dwcp.directory import CLIENT_KEY_FILE, checked, pinned, read_directory
-from dwcp.epoch_follower import EpochFollower, revoked
+from dwcp.epoch_follower import Confirmations, EpochFollower, revoked
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.in_flight import Output
 from dwcp.operation_queue import Limits
@@ -42,7 +42,7 @@ from dwcp.timeout_message import what_is_missing
 from dwcp.watch import Watch, Watches
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.hello import client_hello
+from dwcp.wire.hello import EpochNotice, client_hello
 from dwcp.wire.operations import Operation
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis
@@ -98,6 +98,8 @@ class Client(Calls):
         self._answer = lambda hello: client_hello(genesis_hash, key, hello)
         checker = self._core.checker
         self._follower = EpochFollower(checker, self._records_of, self._learn)
+        self._confirmations = Confirmations(checker)
+        self._usable = frozenset[int]()
         self._connections = [self._connection(n) for n in range(checker.n)]
         self._talks: dict[int, asyncio.Task[None]] = {}
         self._watches = Watches(checker, self._send_pull, self._history, self._on_lie)
@@ -416,6 +418,8 @@ class Client(Calls):
         what = what_is_missing(
             self._core.checker.peers, self._core.progress(ticket), reaches, deadline_ms
         )
+        if missing := self._confirmations.missing:
+            what += f"; {missing} more must confirm epoch {self._core.checker.epoch}"
         if self._core.cancel(ticket):
             return self._fail(ticket, errors.TimedOut(f"{what}. Nothing was sent. {_CHECK}"))
         may = f"{what}. It was sent and may be executed: read before you repeat it. {_CHECK}"
@@ -584,21 +588,39 @@ class Client(Calls):
             self._end_all(self._gone)
         if self._documents is not None:
             self._documents.grow()
-        self._wake()
+        self._use_members()
 
     def _on_change(self, member: int, up: bool) -> None:
-        self._watches.changed(member, up=up)
         if up:
+            return self._on_epoch(member, self._connections[member].epoch)
+        self._confirmations.disconnected(member)
+        if sum(self.connected.values()) < self.needed:
+            self._follower.left()
+        return self._use_members()
+
+    def _on_epoch(self, member: int, epoch: int) -> None:
+        self._confirmations.told(member, epoch)
+        self._follower.heard_of(epoch)
+        self._use_members()
+
+    def _use_members(self) -> None:
+        """Tell the session and the watches which members they may use."""
+        before, self._usable = self._usable, self._confirmations.usable
+        for member in sorted(before - self._usable):
+            self._watches.changed(member, up=False)
+            self._core.disconnected(member, self._now_ms())
+        for member in sorted(self._usable - before):
+            self._watches.changed(member, up=True)
             self._claimed = None
             self._core.connected(member)
-        else:
-            self._core.disconnected(member, self._now_ms())
-            if sum(self.connected.values()) < self.needed:
-                self._follower.left()
         self._wake()
 
     def _on_message(self, member: int, message: Incoming) -> None:
-        if isinstance(message, SharedReplies):
+        if isinstance(message, EpochNotice):
+            self._on_epoch(member, message.epoch)
+        elif member not in self._usable:
+            return
+        elif isinstance(message, SharedReplies):
             for reply in message.replies:
                 self._on_message(member, reply)
         elif isinstance(message, Page) or (

@@ -20,7 +20,7 @@ import msgspec
 from dwcp.reply_checker import ReplicaMessage
 from dwcp.websocket import Disconnected, ProtocolFault, WebSocket, WrongCertificate
 from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
-from dwcp.wire.hello import ClientHello, ServerHello
+from dwcp.wire.hello import ClientHello, EpochNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
@@ -34,7 +34,7 @@ _draw: Final = random.SystemRandom()
 
 
 _decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
-Incoming = ReplicaMessage | SharedReplies | Page
+Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice
 """What a replica sends over a connection."""
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
 Said = TypeVar("Said")
@@ -76,6 +76,8 @@ class Connection(Generic[Said]):
         self.member = member
         self.up = False
         self.traces = False
+        self.epoch = 0
+        """The epoch that the replica named when it greeted this client."""
         self.problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
@@ -147,7 +149,7 @@ class Connection(Generic[Said]):
             raise ProtocolFault("bad-hello") from None
         if hello.identity != self._identity:
             raise AnotherMember
-        self.traces = hello.traces
+        self.traces, self.epoch = hello.traces, hello.epoch
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
     def _received(self, frame: bytes) -> None:

@@ -51,6 +51,46 @@ class RecordRequests:
         self._asked.discard(member)
 
 
+class Confirmations:
+    """Decides whether the client's newest record is the cluster's. No I/O.
+
+    An old record may have more liars among its members than it tolerates: two of the first four,
+    after the cluster has grown to seven. The client therefore uses no member until a quorum of the
+    record's members have greeted it without naming a later epoch. A member's word stays valid when
+    its connection ends, so that serializable reads survive the loss of a quorum.
+    """
+
+    def __init__(self, checker: ReplyChecker) -> None:
+        self._checker = checker
+        self._epochs: dict[int, int] = {}
+        self._connected: set[int] = set()
+
+    def told(self, member: int, epoch: int) -> None:
+        """A connected member has named the newest epoch that it knows."""
+        self._epochs[member] = epoch
+        self._connected.add(member)
+
+    def disconnected(self, member: int) -> None:
+        """A connection has ended. Without any, the client could miss a change."""
+        self._connected.discard(member)
+        if not self._connected:
+            self._epochs.clear()
+
+    @property
+    def missing(self) -> int:
+        """How many more members must confirm the record."""
+        checker = self._checker
+        if checker.records.current.trust == "Crash":
+            return 0
+        named = checker.counted(self._epochs).values()
+        return max(0, checker.quorum - sum(epoch <= checker.epoch for epoch in named))
+
+    @property
+    def usable(self) -> frozenset[int]:
+        """The members that the client may ask and believe now."""
+        return frozenset() if self.missing else self._checker.members & self._connected
+
+
 class EpochFollower:
     """Fetches records when a newer epoch is mentioned, or when members refuse this client.
 

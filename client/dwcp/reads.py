@@ -123,22 +123,21 @@ class _Asked(Struct):
 
     def best(self) -> tuple[QueryReply, ...]:
         """The largest set of equal replies."""
-        by_content: dict[tuple[int, Content], list[QueryReply]] = {}
+        by_content: dict[Content, list[QueryReply]] = {}
         for own in self.votes.values():
-            for vote in own:  # replies from different epochs are never counted together
-                by_content.setdefault((vote.epoch, _content(vote)), []).append(vote)
+            for vote in own:
+                by_content.setdefault(_content(vote), []).append(vote)
         best: list[QueryReply] = []
         for replies in by_content.values():
             best = replies if len(replies) > len(best) else best
         return tuple(best)
 
     def newest(self) -> tuple[QueryReply, ...]:
-        """The replies with the highest revision. Empty if they differ, or if epochs are mixed."""
+        """The replies with the highest revision. Empty if they differ."""
         replies = [own[0] for own in self.votes.values()]
         revision = max((reply.revision for reply in replies), default=0)
         newest = tuple(reply for reply in replies if reply.revision == revision)
-        agree = len({reply.epoch for reply in replies}) == len(set(map(_content, newest))) == 1
-        return newest if agree else ()
+        return newest if len(set(map(_content, newest))) == 1 else ()
 
 
 class Reads:
@@ -283,7 +282,7 @@ class Reads:
         self._now_ms = now_ms
         if self.idle and not (self._answered or self._out.ordered or self._out.send):
             return None
-        members = sorted(connected)
+        members = sorted(self._checker.members.intersection(connected))
         if self._needs_all:
             self._limit_grace(now_ms)
         for asked in self._answered:
@@ -316,17 +315,22 @@ class Reads:
         out = sum(asked.fast is fast for asked in self._asked.values())
         return self._pacers[fast].due_ms(len(self._waiting[fast].groups), out)
 
-    def _enough(self, *, fast: bool, epoch: int | None = None) -> int:
-        """How many replies a query needs, all made in this epoch (default: the newest).
-
-        The members may change while a query is in flight. The epoch of the replies decides.
-        """
-        epoch = self._checker.epoch if epoch is None else epoch
+    def _enough(self, *, fast: bool) -> int:
+        """How many replies a query needs. The newest record decides, also for queries in flight."""
         if fast and self._needs_all:
-            return self._checker.members_in(epoch)
-        if fast and not self._trusting:
-            return self._checker.quorum_in(epoch)
-        return self._checker.liars_in(epoch) + 1
+            return len(self._checker.members)
+        return self._checker.quorum if fast and not self._trusting else self._checker.f + 1
+
+    def _forget_outdated(self, asked: _Asked) -> None:
+        """Drop the replies that do not count under the newest record.
+
+        Any epoch's reply shows a true state. But only a member that has entered the newest epoch
+        is sure to have executed all earlier ones, as a fast read requires.
+        """
+        asked.votes, epoch = self._checker.counted(asked.votes), self._checker.epoch
+        asked.waits_for &= self._checker.members
+        if asked.fast and any(own[0].epoch != epoch for own in asked.votes.values()):
+            asked.votes = {m: own for m, own in asked.votes.items() if own[0].epoch == epoch}
 
     def _limit_grace(self, now_ms: int) -> None:
         """Don't let the slowest f members delay a read for long."""
@@ -399,10 +403,11 @@ class Reads:
 
     def _judge(self, asked: _Asked) -> tuple[Lie, ...]:
         """Answer when enough members agree, give up when they no longer can."""
+        self._forget_outdated(asked)
         if asked.fast and self._needs_all:
             return self._judge_all(asked)
         best = asked.best()
-        if best and len(best) >= self._enough(fast=asked.fast, epoch=best[0].epoch):
+        if len(best) >= self._enough(fast=asked.fast):
             return self._settle(asked, best)
         if len(best) + len(asked.waits_for) < self._enough(fast=asked.fast):
             if asked.others:
@@ -415,12 +420,10 @@ class Reads:
         """Answer when every member has replied and f+1 agree on the newest state."""
         if asked.waits_for and len(asked.votes) + len(asked.waits_for) >= self._enough(fast=True):
             return ()
-        if newest := asked.newest():
-            epoch = newest[0].epoch
-            is_complete = len(asked.votes) >= self._enough(fast=True, epoch=epoch)
-            if is_complete and len(newest) >= self._enough(fast=False, epoch=epoch):
-                self._pause_ms //= 2
-                return self._settle(asked, newest)
+        newest = asked.newest()
+        if len(asked.votes) >= self._enough(fast=True) and len(newest) >= self._enough(fast=False):
+            self._pause_ms //= 2
+            return self._settle(asked, newest)
         self._fall_back(asked, "different")
         return ()
 
@@ -435,8 +438,7 @@ class Reads:
         asked.accepted = best
         del self._asked[asked.request]
         # f+1 members, including an honest one, had executed at least this far
-        liars = self._checker.liars_in(best[0].epoch)
-        index = sorted((reply.index for reply in best), reverse=True)[liars]
+        index = sorted((reply.index for reply in best), reverse=True)[self._checker.f]
         self._share_out(asked, index, results)
         self._answered.append(asked)
         if not asked.fast and not asked.others:

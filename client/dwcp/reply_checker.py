@@ -5,8 +5,12 @@ honest replica answers only what was executed at `final`. A reply from the prima
 enough, and neither is a majority of the replies so far. Replies with invalid signatures are
 ignored. In a cluster with fast reads (reads.py) quorum(n) replies are needed.
 
+The newest verified record alone decides whose signatures count and how many are needed. The epoch
+that a message names only says how to check its signature. Otherwise a sender could choose an old
+record with fewer members, or one whose keys were stolen later.
+
     reply   signed; one vote per member for (index, revision, results). `epoch` and `view`
-            take no part in matching; the epoch is checked, the view is a hint.
+            take no part in matching: all epochs share one history, and the view is a hint.
     lie     a signed reply that contradicts the accepted answer, whenever it arrives, or
             another signed reply of the same member. See `contradict`.
     busy    signed; says nothing about the request's outcome.
@@ -30,7 +34,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -70,6 +74,7 @@ RefusedReason = Literal[
     "unproven",
 ]
 
+_Said = TypeVar("_Said")
 _ANSWERS: Final = (Reply, Committed)
 VOTES_PER_MEMBER_MAX: Final = 4
 ANSWER_DROPPED: Final = 15
@@ -131,8 +136,8 @@ class ReplyChecker:
     """Knows the epoch records that were verified, and checks what their members sign.
 
     `peers` are all members of all records, in the order in which the client learned of them. A
-    member's position in it is its number. `f`, `quorum` and `needed` come from the newest record. A
-    request through the log needs `needed` equal replies from the same epoch.
+    member's position in it is its number. `members`, `f`, `quorum` and `needed` come from the
+    newest record. A request through the log needs `needed` equal replies.
     """
 
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
@@ -160,6 +165,7 @@ class ReplyChecker:
             next(i for i, p in enumerate(self.peers) if p.identity == member.identity)
             for member in record.members
         )
+        self.members = frozenset(self._current)
 
     @property
     def n(self) -> int:
@@ -189,31 +195,11 @@ class ReplyChecker:
             self.enter(record)
         return fault
 
-    def needed_in(self, epoch: int) -> int:
-        """The number of equal replies from this epoch that an answer needs."""
-        record = self.records.record(epoch)
-        if record is None or epoch == self.records.current.epoch:
-            return self.needed
-        return self.quorum_in(epoch) if record.parameters.fast_reads else self.liars_in(epoch) + 1
-
-    def members_in(self, epoch: int) -> int:
-        """The number of members of an epoch whose record was verified."""
-        return len(self._record(epoch).members)
-
-    def quorum_in(self, epoch: int) -> int:
-        """quorum(n) of an epoch whose record was verified."""
-        record = self._record(epoch)
-        return quorum(len(record.members), record.trust)
-
-    def liars_in(self, epoch: int) -> int:
-        """How many members of an epoch, whose record was verified, may lie."""
-        record = self._record(epoch)
-        return liars(len(record.members), record.trust)
-
-    def _record(self, epoch: int) -> EpochRecord:
-        record = self.records.record(epoch)
-        assert record is not None, f"the record of epoch {epoch} is not known"
-        return record
+    def counted(self, by_member: dict[int, _Said]) -> dict[int, _Said]:
+        """Leave out what former members said before the client learned of their removal."""
+        if by_member.keys() <= self.members:
+            return by_member
+        return {member: said for member, said in by_member.items() if member in self.members}
 
     def refuse(
         self, member: int, said: ReplicaMessage | Page, envelope_sig: bytes
@@ -226,6 +212,8 @@ class ReplyChecker:
         if record is None:
             self.unknown_epoch = max(self.unknown_epoch, said.epoch)
             return "another-epoch"
+        if member not in self.members:
+            return "not-a-member"
         identity = self.peers[member].identity
         members = record.members
         if said.member >= len(members) or members[said.member].identity != identity:
@@ -267,11 +255,6 @@ class ReplyChecker:
 def content_of(reply: Reply) -> Content:
     """The part of a reply on which f+1 members must agree."""
     return (reply.index, reply.revision, reply.results)
-
-
-def _counted(reply: Reply) -> tuple[int, Content]:
-    """What must match for two replies to count together. This includes the epoch."""
-    return (reply.epoch, content_of(reply))
 
 
 def results_of(results: bytes) -> tuple[Result, ...] | None:
@@ -359,7 +342,7 @@ class Collector:
         """The number of members that gave the most common answer."""
         if self.answer is not None:
             return len(self.answer.replies)
-        votes = (_counted(vote) for votes in self._votes.values() for vote in votes)
+        votes = (content_of(vote) for vote in self._counted_votes())
         return max(Counter(votes).values(), default=0)
 
     @property
@@ -367,6 +350,7 @@ class Collector:
         """Why the request is given up: f+1 members with one reason, or n-f with any."""
         if self.answer is not None or not self._rejected:
             return None
+        self._rejected = self._checker.counted(self._rejected)
         for reason, count in Counter(r.reason for r in self._rejected.values()).items():
             if count > self._checker.f:
                 return Rejection(reason, self._message(reason))
@@ -379,9 +363,8 @@ class Collector:
     @property
     def busy_ms(self) -> int | None:
         """How long to back off when f+1 members are busy: the (f+1)-th longest time they ask."""
-        if len(self._busy) <= self._checker.f:
-            return None
-        return sorted(self._busy.values(), reverse=True)[self._checker.f]
+        asked_ms = sorted(self._checker.counted(self._busy).values(), reverse=True)
+        return asked_ms[self._checker.f] if len(asked_ms) > self._checker.f else None
 
     @property
     def busy(self) -> frozenset[int]:
@@ -417,8 +400,9 @@ class Collector:
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
-        if any(_counted(vote) == _counted(reply) for vote in own):
-            return NOTHING
+        if any(content_of(vote) == content for vote in own):
+            # a record with fewer members may have arrived since
+            return self._decide(reply) if self.answer is None else NOTHING
         if (reason := self._refuse(member, reply)) is not None:
             return Finding(refused=reason)
         self.heard.add(member)
@@ -434,13 +418,14 @@ class Collector:
     def _refuse(self, member: int, message: ReplicaMessage) -> RefusedReason | None:
         return self._checker.refuse(member, message, self._envelope_sig)
 
+    def _counted_votes(self) -> list[Reply]:
+        return [vote for own in self._checker.counted(self._votes).values() for vote in own]
+
     def _decide(self, reply: Reply) -> Finding:
-        """Count the replies that match this one. Only those of the same epoch count."""
-        said = _counted(reply)
-        agreeing = tuple(
-            vote for own in self._votes.values() for vote in own if _counted(vote) == said
-        )
-        if len(agreeing) < self._checker.needed_in(reply.epoch):
+        """Count the replies that match this one."""
+        content = content_of(reply)
+        agreeing = tuple([vote for vote in self._counted_votes() if content_of(vote) == content])
+        if len(agreeing) < self._checker.needed:
             return NOTHING
         self.answer = Answer(*content_of(reply), agreeing)
         return self._compare(list(self._votes))

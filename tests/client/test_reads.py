@@ -465,7 +465,7 @@ def test_a_fast_read_asked_of_too_few_goes_through_the_log() -> None:
     assert asking.core.reads.counts == {"different": 1}
 
 
-def test_replies_of_the_old_members_still_answer_what_they_were_asked() -> None:
+def test_replies_under_the_old_record_count_towards_the_new_threshold() -> None:
     asking = Growing(fast=True)
     ticket = asking.core.submit([OLD_READ])
     (_, query), *_ = asking.poll()
@@ -475,6 +475,8 @@ def test_replies_of_the_old_members_still_answer_what_they_were_asked() -> None:
     asking.grow()
     asking.core.received(1, old, asking.now_ms)
     asking.poll()
+    assert ticket not in asking.outcomes
+    asking.say_in(1, 2, query, OLD)
     assert isinstance(asking.outcomes[ticket], Answered)
 
 

@@ -20,6 +20,7 @@ from client.test_committed import Cluster
 from client.test_reads import Asking
 from client.world import World
 from dwcp.connection import Incoming
+from dwcp.epoch_follower import Confirmations
 from dwcp.identity import Ed25519Verifier
 from dwcp.reply_checker import ReplicaMessage, ReplyChecker, content_of
 from dwcp.watch_core import WatchCore, WatchOutput
@@ -34,7 +35,7 @@ from dwcp.wire.envelope import (
     batch_digest,
     envelope_signing_bytes,
 )
-from dwcp.wire.hello import Challenge, ClientHello, Hello, ServerHello, client_hello
+from dwcp.wire.hello import Challenge, ClientHello, EpochNotice, Hello, ServerHello, client_hello
 from dwcp.wire.operations import (
     CompactionRequest,
     Compare,
@@ -95,7 +96,23 @@ def targets(path: Path) -> list[Target]:
         *bootstrap(path / "test-0"),
         *shown_to_the_operator(),
         SharedAnswers().target(),
+        notices(),
     ]
+
+
+def notices() -> Target:
+    """Whichever epoch one member names, the other three still confirm the record."""
+    confirmations = Confirmations(MEMBERS.checker)
+    for member in range(4):
+        confirmations.told(member, 0)
+
+    def judge(notice: EpochNotice) -> str:
+        confirmations.told(0, notice.epoch)
+        assert not confirmations.missing
+        return "of no consequence"
+
+    frames = [encode(EpochNotice(epoch)) for epoch in (1, 2**40)]
+    return Target("EpochNotice", frames, taken_or_not(decoder_of(EpochNotice), judge))
 
 
 def taken_or_not(decode: Callable[[bytes], Any], judge: Callable[[Any], str]) -> Callable[..., str]:

@@ -24,8 +24,8 @@ from replica.wait import in_loop
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
-NEVER_REFUSED = {"Challenge", "ServerHello", "EnvelopeBody", "QueryBody", "Pull"}
-"""Any nonce is answered, and a client may sign any request."""
+NEVER_REFUSED = {"Challenge", "ServerHello", "EnvelopeBody", "QueryBody", "Pull", "EpochNotice"}
+"""Any nonce is answered, a client may sign any request, and a member may name any epoch."""
 
 
 @in_loop

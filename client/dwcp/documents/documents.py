@@ -170,15 +170,15 @@ class Documents:
     def level(self, name: str) -> int:
         """The number of members that reported the same version as ours."""
         document, count = self.store.find(name), 0
-        for member, connection in self._connections.items():
-            exchange = self.exchanges.about(member, name) if connection.up else None
+        for member in self.reached():
+            exchange = self.exchanges.about(member, name)
             count += exchange is not None and sync.is_equal(document, exchange.state)
         return count
 
     def standing(self) -> str:
         """Describe which members are connected."""
-        up = sum(connection.up for connection in self._connections.values())
-        said = f"{up} of {len(self._connections)} members connected"
+        members = self._hooks.checker.counted(self._connections)
+        said = f"{len(self.reached())} of {len(members)} members connected"
         return f"{said}; refused: {dict(self.denied)}" if self.denied else said
 
     def outbox(self, name: str) -> Outbox:
@@ -209,7 +209,8 @@ class Documents:
 
     def reached(self) -> list[int]:
         """The members that are connected."""
-        return [member for member, connection in self._connections.items() if connection.up]
+        connections = self._hooks.checker.counted(self._connections)
+        return [member for member, connection in connections.items() if connection.up]
 
     def rewritten(
         self, document: Document, gone: Sequence[Operation], made: list[Operation]

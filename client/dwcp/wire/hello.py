@@ -17,7 +17,7 @@ NONCE_BYTES: Final = 32
 
 
 class ServerHello(Struct, frozen=True, omit_defaults=True):
-    """A replica's first frame: a random nonce and its public key.
+    """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
     With `traces`, the replica accepts TraceNote. Older clients ignore this field.
     """
@@ -25,6 +25,13 @@ class ServerHello(Struct, frozen=True, omit_defaults=True):
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     identity: PublicKey
     traces: bool = False
+    epoch: Count = 0
+
+
+class EpochNotice(Struct, frozen=True, array_like=True, tag="epoch"):
+    """Tells a connected client that a later epoch has begun. The client then fetches its record."""
+
+    epoch: Count
 
 
 class ClientHello(Struct, frozen=True):

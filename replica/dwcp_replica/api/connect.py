@@ -23,6 +23,7 @@ from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
     NONCE_BYTES,
     ClientHello,
+    EpochNotice,
     ServerHello,
     TraceNote,
     client_hello_signing_bytes,
@@ -76,7 +77,8 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
 
 async def _greet(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
     """Authenticate the client and return its key. Raises HelloError."""
-    hello = ServerHello(secrets.token_bytes(NONCE_BYTES), service.identity, traces)
+    nonce = secrets.token_bytes(NONCE_BYTES)
+    hello = ServerHello(nonce, service.identity, traces, service.replies.epoch)
     socket.send(msgspec.msgpack.encode(hello))
     try:
         frame = await socket.receive(HELLO_TIMEOUT_S)
@@ -187,7 +189,7 @@ class ConnectHandler:
             return response
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)
-        serve = partial(self._serve, service, request, socket)
+        serve = partial(self._serve, service, request, socket, service.replies.epoch)
         try:
             traces = self._on_trace is not None
             await serve_client(service, socket, self._metrics, serve, traces=traces)
@@ -196,9 +198,16 @@ class ConnectHandler:
         return response
 
     async def _serve(
-        self, service: ClientService, request: web.Request, socket: FrameSocket, client: bytes
+        self,
+        service: ClientService,
+        request: web.Request,
+        socket: FrameSocket,
+        epoch: int,
+        client: bytes,
     ) -> None:
         answers = _Answers(socket, partial(self._drop, request))
+        if service.replies.epoch > epoch:  # it began during the greeting
+            answers.put(encode_answer(EpochNotice(service.replies.epoch)))
         with service.replies.connected(client, answers):
             try:
                 await socket.serve(partial(self._take, service, client, answers))

@@ -12,6 +12,7 @@ import msgspec
 
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import Busy, Rejected, Reply
+from dwcp.wire.hello import EpochNotice
 from dwcp.wire.query import QueryReply
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
@@ -27,7 +28,7 @@ OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode_answer(answer: Answer | SharedReplies) -> bytes:
+def encode_answer(answer: Answer | SharedReplies | EpochNotice) -> bytes:
     """The frame of an answer."""
     return _encoder.encode(answer)
 
@@ -118,6 +119,16 @@ class ReplyRoutes:
         self._claimed: dict[tuple[bytes, int], set[Receiver]] = {}
         self._sharing: set[Receiver] = set()
         self.connections = 0
+        self.epoch = 0
+        """The newest epoch that was announced."""
+
+    def announce(self, epoch: int) -> None:
+        """Tell all clients of a new epoch, or liars could keep answering them under the old one."""
+        self.epoch = epoch
+        frame = encode_answer(EpochNotice(epoch))
+        for outlets in self._outlets.values():
+            for outlet in outlets:
+                outlet.put(frame)
 
     @contextmanager
     def connected(self, client: bytes, outlet: Receiver) -> Iterator[None]:

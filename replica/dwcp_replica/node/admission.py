@@ -79,6 +79,7 @@ class Admission:
         self.verifier = verifier
         self.replies = ReplyRoutes()
         self._questions = SignatureFinder(genesis, record)
+        self.replies.announce(record.epoch)
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine

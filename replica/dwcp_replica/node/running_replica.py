@@ -373,6 +373,7 @@ class RunningReplica:
         self.engine.serve(self.record)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
+        self.admission.replies.announce(self.record.epoch)
         self.mesh.know(self.engine.peers)
         self.mesh.enter(self.signer, self.record)
         enter_documents = self.supervisor.guard("documents", self.documents.enter)

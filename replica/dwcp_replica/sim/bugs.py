@@ -345,8 +345,11 @@ def fast_reads_without_the_slowest(patches: Patches) -> None:
             asked.waits_for.clear()
         return proper(self, asked)
 
+    def enough(self: Reads, *, fast: bool) -> int:
+        return self._checker.quorum if fast else self._checker.f + 1
+
     patches.set(Reads, "_judge_all", judge_all)
-    patches.set(ReplyChecker, "members_in", ReplyChecker.quorum_in)
+    patches.set(Reads, "_enough", enough)
 
 
 def fast_reads_of_the_majority(patches: Patches) -> None:

@@ -1,0 +1,327 @@
+"""Every count of signatures, across every change of members: the newest record sets the rule.
+
+Keys are numbered. Each count is a generator. It first yields a function that lets one key speak
+under one epoch. It is resumed when the verifier must learn epoch 1, and then yields a function that
+tells whether the statement is believed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+from client.members import OK, Members, results
+from dwcp.crdt import Outbox, Voters, make_receipt
+from dwcp.epoch_follower import Confirmations
+from dwcp.reads import SEED_BYTES
+from dwcp.reply_checker import Collector, ReplyChecker
+from dwcp.session import SessionCore
+from dwcp.watch_core import Cancelled, Delivery, WatchCore
+from dwcp.wire.chain import VoteSig
+from dwcp.wire.committed_reply import Committed
+from dwcp.wire.documents import Operation
+from dwcp.wire.envelope import Batch, Busy, Envelope, Rejected, Reply, signed_refusal
+from dwcp.wire.envelope import reply_signing_bytes as reply_bytes
+from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
+from dwcp.wire.frontiers import Frontier, FrontierVote
+from dwcp.wire.modes import NetworkReport
+from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
+from dwcp.wire.query import QueryReply, query_reply_signing_bytes
+from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.shared_replies import SALT_BYTES, sign_together
+from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
+from dwcp_replica.store import Store
+
+replace = msgspec.structs.replace
+KEYS = Members(9)
+REQUEST, UNSIGNED = bytes(32), bytes(64)
+Count = Iterator[Callable[..., Any]]
+
+
+@dataclass(frozen=True)
+class Change:
+    """The keys of epochs 0 and 1. `faulty` are f of the later ones, and all that were removed."""
+
+    before: tuple[int, ...]
+    after: tuple[int, ...]
+    faulty: tuple[int, ...]
+    keeps_names: bool = False
+
+
+CHANGES = {
+    "grown": Change((0, 1, 2, 3), (0, 1, 2, 3, 4, 5, 6), (0, 1)),
+    "shrunk": Change((0, 1, 2, 3, 4, 5, 6), (0, 1, 2, 3), (4, 5, 6, 0)),
+    "replaced": Change((0, 1, 2, 3), (0, 1, 7, 8), (2, 3, 0)),
+    "rotated": Change((0, 1, 2, 3), (0, 1, 7, 8), (2, 3, 0), keeps_names=True),
+}
+
+
+class History:
+    """The two records of a change, and signatures under either."""
+
+    def __init__(self, change: Change, **fields: Any) -> None:
+        everyone = KEYS.genesis.members
+        self.genesis = replace(
+            KEYS.genesis, members=tuple(everyone[key] for key in change.before), **fields
+        )
+        members = [everyone[key] for key in change.after]
+        if change.keeps_names:
+            pairs = zip(self.genesis.members, members, strict=True)
+            members = [replace(old, identity=new.identity) for old, new in pairs]
+        self.next = replace(
+            self.genesis, epoch=1, previous=self.genesis.hash(), members=tuple(members)
+        )
+        self.scopes = [scope_of(self.genesis, record) for record in self.records]
+        signed = slot_signing_bytes(self.scopes[0], "slot-commit", 0, 0, self.next.hash())
+        votes = (VoteSig(n, KEYS.signers[key].sign(signed)) for n, key in enumerate(change.before))
+        self.certified = [CertifiedRecord(self.next, 0, tuple(votes))]
+        self.checker = ReplyChecker(self.genesis, KEYS.verifier)
+
+    @property
+    def records(self) -> tuple[EpochRecord, EpochRecord]:
+        return self.genesis, self.next
+
+    def learn(self) -> None:
+        assert self.checker.learn(self.certified) is None
+
+    def number(self, key: int, epoch: int) -> int:
+        number = self.records[epoch].member_with(KEYS.signers[key].public_key)
+        assert number is not None
+        return number
+
+    def peer(self, key: int) -> int:
+        return [peer.identity for peer in self.checker.peers].index(KEYS.signers[key].public_key)
+
+    def signed(self, key: int, message: Any, signing_bytes: Callable[..., bytes]) -> Any:
+        sig = KEYS.signers[key].sign(signing_bytes(self.scopes[message.epoch], message))
+        return replace(message, sig=sig)
+
+
+def through_the_log(history: History, kind: str) -> Count:
+    collector = Collector(history.checker, REQUEST, UNSIGNED)
+
+    def say(key: int, epoch: int) -> None:
+        number, scope, signer = history.number(key, epoch), history.scopes[epoch], KEYS.signers[key]
+        reply = Reply(REQUEST, 7, 3, OK, epoch, 1, number, UNSIGNED)
+        busy = Busy(REQUEST, 1000, epoch, number, UNSIGNED)
+        rejected = Rejected(REQUEST, "malformed", "no", epoch, number, UNSIGNED)
+        messages = {
+            "reply": history.signed(key, reply, reply_bytes),
+            "shared": sign_together(scope, signer, [reply], [bytes(SALT_BYTES)])[0],
+            "busy": signed_refusal(busy, scope, signer, UNSIGNED),
+            "rejected": signed_refusal(rejected, scope, signer, UNSIGNED),
+        }
+        collector.add(history.peer(key), messages[kind])
+
+    yield say
+    history.learn()
+    yield lambda: collector.answer or collector.rejection or collector.busy_ms
+
+
+def read(history: History, *, serializable: bool) -> Count:
+    core = SessionCore(history.genesis, KEYS.client, KEYS.verifier, None, bytes(SEED_BYTES))
+    history.checker = core.checker
+    for member in range(len(KEYS.signers)):
+        core.connected(member)
+    core.submit([RangeRequest(b"k", serializable=serializable)])
+    request = core.poll(0).send[0][1].digest()
+
+    def say(key: int, epoch: int) -> None:
+        number, found = history.number(key, epoch), results(RangeResponse())
+        reply = QueryReply(request, 7, 3, found, epoch, 1, number, UNSIGNED)
+        core.received(history.peer(key), history.signed(key, reply, query_reply_signing_bytes), 0)
+
+    yield say
+    history.learn()
+    yield lambda: core.poll(0).outcomes
+
+
+def watch(history: History, *, compacted: bool) -> Count:
+    core = WatchCore(history.checker)
+    for member in history.checker.current:
+        core.connected(member)
+    core.add(b"k", b"", 1)
+    request = core.poll().send[0][1].digest()
+    events = encode_events((WatchEvent("PUT", KeyValue(b"k", 1, 1, 1)),))
+
+    def say(key: int, epoch: int) -> None:
+        number = history.number(key, epoch)
+        page = Page(request, (1, LAST), events, 9 * compacted, epoch, number, UNSIGNED)
+        core.received(history.peer(key), history.signed(key, page, page_signing_bytes))
+
+    def believed() -> bool:
+        for _ in range(3):
+            core.forgive()
+        return any(isinstance(news, Cancelled | Delivery) for news in core.poll().news)
+
+    yield say
+    history.learn()
+    core.entered()
+    for member in history.checker.current:
+        core.connected(member)
+    yield believed
+
+
+def receipts(history: History) -> Count:
+    voters = [
+        Voters(record.epoch, scope, [member.identity for member in record.members])
+        for record, scope in zip(history.records, history.scopes, strict=True)
+    ]
+    outbox = Outbox("notes", voters[0], KEYS.verifier)
+    operation = Operation(KEYS.client.public_key, b"an edit", UNSIGNED)
+    outbox.add(operation)
+
+    def say(key: int, epoch: int) -> None:
+        number, signer = history.number(key, epoch), KEYS.signers[key]
+        outbox.receive(make_receipt("notes", operation.hash(), number, voters[epoch], signer))
+
+    yield say
+    outbox.change_epoch(voters[1])
+    yield lambda: outbox.status(operation.hash()) == "safe"
+
+
+def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> Count:
+    store = Store(history.genesis)
+
+    def say(key: int, _epoch: int) -> None:
+        body = msgspec.msgpack.encode((0, 0, 0, (operation,)))
+        envelope = Envelope(KEYS.signers[key].public_key, body, UNSIGNED)
+        store.apply(store.applied_index + 1, Batch(1, (envelope,)))
+
+    yield say
+    store.enter(history.next)
+    yield lambda: store.key_store.frontiers.agreed("notes") or store.modes.network(1).rtt_us
+
+
+COUNTS: dict[str, Callable[[History], Count]] = {
+    "replies": partial(through_the_log, kind="reply"),
+    "shared replies": partial(through_the_log, kind="shared"),
+    "rejections": partial(through_the_log, kind="rejected"),
+    "busy": partial(through_the_log, kind="busy"),
+    "serializable reads": partial(read, serializable=True),
+    "linearizable reads": partial(read, serializable=False),
+    "events": partial(watch, compacted=False),
+    "compactions": partial(watch, compacted=True),
+    "receipts": receipts,
+    "frontier votes": partial(
+        in_the_store, operation=FrontierVote(1, "notes", Frontier((bytes(32),), bytes(32)))
+    ),
+    "network reports": partial(in_the_store, operation=NetworkReport(1, 900, 1, 0, 1)),
+}
+
+
+def history_for(count: str, change: Change) -> History:
+    parameters = replace(KEYS.genesis.parameters, fast_reads=count == "linearizable reads")
+    return History(change, parameters=parameters)
+
+
+@pytest.mark.parametrize("early", [0, 1], ids=["after the record", "one before the record"])
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@pytest.mark.parametrize("count", COUNTS)
+def test_liars_and_stolen_keys_cannot_choose_an_old_record(
+    count: str, change: Change, early: int
+) -> None:
+    steps = COUNTS[count](history_for(count, change))
+    say = next(steps)
+    for key in change.faulty[:early]:
+        say(key, 0)
+    believed = next(steps)
+    for key in change.faulty[early:]:
+        say(key, 0)
+    assert not believed()
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+@pytest.mark.parametrize("count", [count for count in COUNTS if count != "linearizable reads"])
+def test_the_members_of_the_newest_record_are_believed(count: str, change: Change) -> None:
+    """The first of them has not entered the new epoch yet."""
+    steps = COUNTS[count](history_for(count, change))
+    say, believed = next(steps), next(steps)
+    for key in change.after:
+        say(key, int(key != change.after[0]))
+    assert believed()
+
+
+@pytest.mark.parametrize("count", ["replies", "serializable reads", "events"])
+def test_answers_under_both_records_count_together(count: str) -> None:
+    steps = COUNTS[count](History(CHANGES["grown"]))
+    say = next(steps)
+    say(0, 0)
+    believed = next(steps)
+    say(1, 0)
+    say(2, 1)
+    assert believed()
+
+
+def test_a_repeated_reply_is_counted_again_after_the_cluster_has_shrunk() -> None:
+    steps = COUNTS["replies"](History(CHANGES["shrunk"]))
+    say = next(steps)
+    say(0, 0)
+    say(1, 0)
+    believed = next(steps)
+    say(0, 1)
+    assert believed()
+
+
+@pytest.mark.parametrize("epoch", [0, 1])
+def test_a_linearizable_read_needs_members_that_have_entered_the_newest_epoch(epoch: int) -> None:
+    steps = COUNTS["linearizable reads"](history_for("linearizable reads", CHANGES["shrunk"]))
+    say, believed = next(steps), next(steps)
+    for key in CHANGES["shrunk"].after:
+        say(key, epoch)
+    assert bool(believed()) == (epoch == 1)
+
+
+@pytest.mark.parametrize("name", ["shrunk", "replaced", "rotated"])
+def test_under_crash_trust_a_removed_key_answers_nothing(name: str) -> None:
+    change = CHANGES[name]
+    history = History(change, trust="Crash")
+    history.learn()
+    collector = Collector(history.checker, REQUEST, UNSIGNED)
+    for key in (change.faulty[0], 1):
+        assert collector.answer is None
+        reply = Reply(REQUEST, 0, 3, OK, 0, 1, history.number(key, 0), UNSIGNED)
+        collector.add(
+            history.peer(key), Committed(history.signed(key, reply, reply_bytes), (), None)
+        )
+    assert collector.answer is not None
+
+
+def test_an_outdated_record_is_not_used_however_early_the_liars_greet() -> None:
+    history = History(CHANGES["grown"])
+    confirmations = Confirmations(history.checker)
+    for member, epoch in enumerate((0, 0, 1, 1)):
+        confirmations.told(member, epoch)
+        assert not confirmations.usable
+    history.learn()
+    assert confirmations.missing == 1
+    confirmations.told(4, 1)
+    assert confirmations.usable == {0, 1, 2, 3, 4}
+
+
+def test_a_confirmed_record_is_used_until_honest_members_name_a_later_one() -> None:
+    confirmations = Confirmations(History(CHANGES["grown"]).checker)
+    for member in range(4):
+        confirmations.told(member, 0)
+    confirmations.told(0, 99)
+    assert len(confirmations.usable) == 4, "one liar stops nothing"
+    confirmations.disconnected(2)
+    confirmations.disconnected(3)
+    assert confirmations.usable == {0, 1}, "serializable reads need no quorum"
+    confirmations.told(2, 1)
+    assert not confirmations.usable
+
+
+def test_a_client_that_was_cut_off_has_its_record_confirmed_again() -> None:
+    confirmations = Confirmations(History(CHANGES["grown"]).checker)
+    for step in (partial(confirmations.told, epoch=0), confirmations.disconnected):
+        for member in range(4):
+            step(member)
+    confirmations.told(0, 0)
+    confirmations.told(1, 0)
+    assert not confirmations.usable
