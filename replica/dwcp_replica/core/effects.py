@@ -465,6 +465,10 @@ class HandOver(Struct, frozen=True):
     to: int | None = None
 
 
+class Stopping(Struct, frozen=True):
+    """This replica is about to stop. Its log must prove all that it has executed, for a backup."""
+
+
 class ReadIndex(Struct, frozen=True):
     """A read that does not go through the log (Raft under Crash trust; Ongaro 2014, section 6.4).
 
@@ -504,6 +508,7 @@ Input = (
     | TransferBegun
     | Restored
     | HandOver
+    | Stopping
     | ReadIndex
     | Learners
     | Order

@@ -45,6 +45,7 @@ from dwcp_replica.core.effects import (
     Record,
     Restored,
     Saved,
+    Stopping,
     Submit,
     Tick,
     TransferBegun,
@@ -289,10 +290,10 @@ class Replica:
                 self._keeper.protocol_choice.on_preference(core, event)
             case HandOver(to) if not self._is_idle:
                 self._driver.hand_over(core, to)
-            case Alarm() | Order() | ReadIndex() | Learners():
+            case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
                 self._ask(event)
 
-    def _ask(self, event: Alarm | Order | ReadIndex | Learners) -> None:
+    def _ask(self, event: Alarm | Order | ReadIndex | Learners | Stopping) -> None:
         core = self._core
         match event:
             case Alarm():
@@ -307,6 +308,8 @@ class Replica:
                 self._driver.read(core, token)
             case Learners(numbers):
                 set_learners(core, numbers)
+            case Stopping():
+                core.save_final()
 
     @property
     def _is_idle(self) -> bool:

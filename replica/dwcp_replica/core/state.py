@@ -463,7 +463,10 @@ class Core:
             index = certificate.header.index
             self.final_certificate = certificate
             # under Crash trust, the CC decides, and is already stored
+            is_behind = self.unsaved_final is not None or index > self.final + 1
             self.unsaved_final = certificate if certificate.kind != "prepare" else None
+            if is_behind:
+                self.save_final()
         before, self.final = self.final, index
         self.prepared = max(self.prepared, index)
         self.progress_ms = self.now_ms
@@ -504,7 +507,8 @@ class Core:
     def save_final(self) -> None:
         """Store the latest final certificate.
 
-        It need not be on disk earlier, because others have it, too.
+        It may wait for the next write, but only for one entry. If an entry stops every member, the
+        volumes must prove that all entries before it are final, or a backup would lack them.
         """
         if self.unsaved_final is not None:
             self.persist(CertificateRecord(self.unsaved_final))

@@ -41,6 +41,7 @@ from dwcp_replica.core.effects import (
     SourceLied,
     StateDiverged,
     SteppedDown,
+    Stopping,
     Submit,
     TransferDone,
     TransferStarted,
@@ -404,7 +405,8 @@ class RunningReplica:
             _log.info("handed-over" if moved() else "hand-over-timed-out")
 
     async def flush(self) -> None:
-        """Send the messages that are still waiting, for FLUSH_S_MAX at most."""
+        """Write and send what is still waiting, for FLUSH_S_MAX at most."""
+        self.engine.inbox.put(Stopping())
         await self._within(FLUSH_S_MAX, lambda: self.engine.idle)
 
     async def _within(self, seconds: float, reached: Callable[[], bool]) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_replica.core.effects import Tick
+from dwcp.wire.chain import Entry
+from dwcp.wire.records import Protocol
+from dwcp_replica.core.effects import Applied, Tick
 from dwcp_replica.core.replica import Replica, Standing
 from replica.core.conversation import WALL_MS, Conversation
 
@@ -40,6 +42,7 @@ def start(talk: Conversation, member: int, records: int) -> Standing:
         signer=talk.signers[member],
         verifier=talk.verifier,
         records=talk.records[member][:records],
+        draw=lambda _: 0,
     )
     engine.step(Tick(talk.now_ms, WALL_MS + talk.now_ms))
     return engine.standing()
@@ -68,3 +71,24 @@ def test_a_restart_executes_what_was_final_from_the_start() -> None:
     talk.wait(1000)
     assert talk.values(1) == before
     assert before[:3] == [b"1", b"1", b"1"]
+
+
+class Proving(Conversation):
+    """Checks what a member's disk proves when it begins to execute an entry."""
+
+    def execute(self, me: int, entry: Entry) -> Applied:
+        assert start(self, me, len(self.records[me])).final >= entry.header.index - 1
+        return super().execute(me, entry)
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_an_entry_that_never_ends_leaves_a_proof_of_all_earlier_ones(protocol: Protocol) -> None:
+    talk = Proving(protocol=protocol)
+    talk.wait(100)
+    for burst in range(1, 5):
+        for key in "abc":
+            talk.submit(0, f"{key}{burst}", "1")
+            for _ in range(burst - 1):
+                talk.deliver_once()
+        talk.deliver()
+    assert len(talk.values(1)) == 12
