@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -24,7 +25,7 @@ def origin_of(source: BackupSource) -> tuple[Path, Origin]:
         )
     path = Path(source.file).absolute()
     try:
-        found = read_backup(path, MemoryRecords()).origin
+        found = read_backup(path, MemoryRecords(), os.environ.get("DWCP_MACHINE")).origin
     except OSError as error:
         raise RefusedChangeError(f"{path} cannot be read: {error.strerror}") from None
     except BackupDamagedError as error:
