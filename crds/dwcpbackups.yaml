@@ -104,6 +104,23 @@ spec:
                 default: 0
                 maximum: 36500
                 minimum: 0
+              fromVolume:
+                description: Read a member's volume instead of asking the members, if they cannot run.
+                  Such a backup is always a full one.
+                type: object
+                required:
+                - member
+                properties:
+                  member:
+                    description: Name of the member. Its volume is mounted read-only.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    maxLength: 63
+                    minLength: 1
+                  until:
+                    description: 'The last log entry to include. Absent: all entries that the volume proves.'
+                    type: integer
+                    minimum: 0
               suspend:
                 description: Pause the backups.
                 type: boolean

@@ -164,12 +164,16 @@ def test_recover(here: Path) -> None:
         supervisor = json.loads((here / ".dwcp" / "supervisor.json").read_text())
         for lost in (supervisor, *members[2:]):
             psutil.Process(lost["pid"]).kill()
+        page.sh("rm -r .dwcp/members/demo-[23]")
         refused = page.sh("dwcp recover --to probe", code=1)
         (page.own["1042"],) = re.findall(r"--lose-above (\d+)", refused)
         page.run("dwcp recover", code=1)
         page.run("dwcp recover")
         page.serve("dwcp up --data ./recovered", ready="Available. Try")
         assert page.sh("dwcp get a --data recovered").split() == ["a", "1"]
+        page.own[" /backups"] = f" {here}"
+        page.run("dwcp down")
+        assert "revision 2" in page.run("dwcp backup create --volumes")
 
 
 def test_tracing(here: Path) -> None:

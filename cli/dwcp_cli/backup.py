@@ -116,9 +116,21 @@ def keygen(file: Path) -> None:
     metavar="SECONDS",
     help="Keep running, and take a backup at this interval.",
 )
+@click.option(
+    "--volumes",
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    metavar="DIR",
+    help="Read a stopped member's volume, or all volumes in DIR, instead of asking the members.",
+)
+@click.option(
+    "--until",
+    type=click.IntRange(min=0),
+    metavar="INDEX",
+    help="With --volumes: the last log entry to include.",
+)
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
-@timeout_option(60.0, "How long to keep trying.")
+@timeout_option(60.0, "How long to keep trying. With --volumes: how long one entry may take.")
 @RESULT
 def create(
     data_dir: Path,
@@ -129,13 +141,21 @@ def create(
     keep: int | None,
     keep_days: int,
     every_s: float | None,
+    volumes: Path | None,
+    until: int | None,
     permit_file: Path | None,
     result: Path | None,
     timeout_s: float,
 ) -> None:
-    """Take a backup of a running cluster, and check it."""
+    """Take a backup of a cluster, and check it."""
     from dwcp_cli.backups.attempt import Attempt, Policy
+    from dwcp_cli.backups.volumes import Volumes
 
+    if volumes is None and until is not None:
+        raise click.UsageError("--until needs --volumes")
+    if volumes is not None and (incremental or every_s):
+        raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
+    stopped = None if volumes is None else Volumes(volumes, until, timeout_s, "--until")
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     policy = Policy(incremental, keep, keep_days)
@@ -146,7 +166,7 @@ def create(
         try:
             with TemporaryDirectory() as scratch:
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series)
-                row = attempt.run(policy, timeout_s)
+                row = attempt.run(policy, timeout_s, stopped)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
             code = EXIT_REFUSED if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
             row = {"error": str(error)[:3000]}

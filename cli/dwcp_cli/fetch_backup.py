@@ -1,4 +1,4 @@
-"""Downloads backups from untrusted replicas and verifies them, for `dwcp backup` and `recover`."""
+"""Downloads backups from replicas, which are not trusted. backups/replay.py verifies them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ import os
 import random
 import ssl
 import time
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -20,14 +19,11 @@ from dwcp.directory import Trust, pinned
 from dwcp.epochs import RecordChain
 from dwcp.http_body import read_body
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import BackupDamagedError, Permit
+from dwcp.wire.backup import Permit
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.quorum import liars
-from dwcp.wire.records import EpochRecord, Member, Origin
+from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
-
-if TYPE_CHECKING:
-    from dwcp_replica.store.backup import Importer
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
@@ -41,64 +37,11 @@ class NotTakenError(Exception):
     """A member sent no backup, or an invalid one."""
 
 
-@dataclass(frozen=True, slots=True)
-class VerifiedBackup:
-    """A backup that was checked."""
-
-    path: Path
-    origin: Origin
-
-
 def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
     """A permit that is valid for 15 minutes."""
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
     sig = admin.sign(unsigned.signing_bytes(genesis.hash()))
     return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
-
-
-def check(path: Path, genesis: bytes) -> VerifiedBackup:
-    """Check a whole backup of the cluster whose genesis has this hash.
-
-    Raises NotTakenError with what is wrong.
-    """
-    from dwcp_replica.node.restore_backup import read_backup
-    from dwcp_replica.store.backup import BackupFaultError
-    from dwcp_replica.store.records import MemoryRecords
-
-    try:
-        found: Importer = read_backup(path, MemoryRecords(), os.environ.get("DWCP_MACHINE"))
-    except (BackupFaultError, BackupDamagedError) as error:
-        raise NotTakenError(f"{path} is not a valid backup: {error}") from None
-    except OSError as error:
-        raise NotTakenError(f"{path} cannot be read: {error.strerror}") from None
-    assert found.origin is not None, "a whole backup was read"
-    if found.origin.genesis != genesis:
-        raise NotTakenError(
-            f"{path} belongs to the cluster with genesis {found.origin.genesis.hex()}, "
-            f"not to {genesis.hex()}"
-        )
-    return VerifiedBackup(path, found.origin)
-
-
-async def take(
-    http: aiohttp.ClientSession,
-    genesis: EpochRecord,
-    member: Member,
-    permit: bytes,
-    path: Path,
-    trust: Trust = pinned,
-) -> VerifiedBackup:
-    """Take a backup from one member into a file, checked and synced. Raises NotTakenError."""
-    making = path.with_name(path.name + ".tmp")
-    try:
-        await download(http, member, permit, making, trust)
-        taken = check(making, genesis.hash())
-        making.replace(path)
-    except OSError as error:
-        raise NotTakenError(f"{path} cannot be written: {error.strerror}") from None
-    finally:
-        making.unlink(missing_ok=True)
-    return VerifiedBackup(path, taken.origin)
 
 
 async def download(
@@ -129,15 +72,10 @@ async def download(
         raise NotTakenError(f"{member.name} does not answer: {what}") from None
 
 
-async def members_of(
-    http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
-) -> tuple[list[Member], int]:
-    """The members to ask for a backup, silent ones last, and the index that it must reach.
-
-    That is the highest index that f+1 members have executed. Liars cannot raise it above that of
-    all honest members. The order is random, so that a liar cannot stall every attempt.
-    """
-    record = chain.current
+async def applied_indexes(
+    http: aiohttp.ClientSession, record: EpochRecord, trust: Trust = pinned
+) -> list[tuple[Member, int]]:
+    """Each member with the last entry that it claims to have executed; -1 if it is silent."""
 
     async def ask(member: Member) -> tuple[Member, int]:
         url = f"{member.client.rstrip('/')}/dwcp/v1/status"
@@ -149,7 +87,19 @@ async def members_of(
             return member, -1
 
     async with as_answered(map(ask, record.members)) as answers:
-        found = [await answer for answer in answers]
+        return [await answer for answer in answers]
+
+
+async def members_of(
+    http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
+) -> tuple[list[Member], int]:
+    """The members to ask for a backup, silent ones last, and the index that it must reach.
+
+    That is the highest index that f+1 members have executed. Liars cannot raise it above that of
+    all honest members. The order is random, so that a liar cannot stall every attempt.
+    """
+    record = chain.current
+    found = await applied_indexes(http, record, trust)
     random.shuffle(found)
     members = [member for member, _ in sorted(found, key=lambda one: one[1] < 0)]
     names = {member.name for member in members}

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from dwcp import SyncClient, errors
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -71,7 +75,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
         assert "restore" in dwcp("get", "--data", third, "after")
         chain = dwcp("verify-chain", "--data", third)
-        assert "quorum lost: of small-2, small-3 nothing is known" in chain
+        assert "quorum lost: the volumes of small-0, small-1 prove" in chain
     finally:
         for data in (old, new, third):
             if (data / "cluster.json").exists():
@@ -85,3 +89,63 @@ def _lose_two(data: Path) -> None:
     os.kill(supervisor, signal.SIGKILL)
     for name in ("small-2", "small-3"):
         os.kill(running[name], signal.SIGKILL)
+        shutil.rmtree(data / "members" / name)
+
+
+ENDLESS = """
+from dwcp_replica.store.machine import RecordsMachine
+
+class Endless(RecordsMachine):
+    def apply(self, command, moment):
+        while command == b"loop":
+            pass
+        self.records.set(command, b"done")
+        return b""
+"""
+
+
+def test_the_data_survives_an_entry_that_never_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "endless.py").write_text(ENDLESS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("DWCP_MACHINE", "endless:Endless")
+    old, new = tmp_path / "old", tmp_path / "new"
+    try:
+        # With one member, its volume proves that the endless entry is final.
+        file = manifest(tmp_path / "first.yaml", replicas=1, trust="Crash")
+        dwcp("up", "--detach", "-f", file, "--data", old)
+        running = pids(old)
+        with SyncClient.from_directory(old) as client:
+            for number in range(14):
+                revision = client.put(f"key{number}", "precious").header.revision
+            client.command(b"harmless")
+            with pytest.raises(errors.Indeterminate):
+                client.command(b"loop", timeout_ms=1000)
+        for pid in (json.loads((old / "supervisor.json").read_text())["pid"], *running.values()):
+            os.kill(pid, signal.SIGKILL)
+        before = contents(old / "members")
+
+        create = ("backup", "create", "--data", old, "--volumes", old / "members", "--to", tmp_path)
+        said = dwcp(*create, "--timeout", 1, code=1)
+        (stuck,) = map(int, re.findall(r"entry (\d+) takes longer than 1 s", said))
+        assert f"--until {stuck - 1}" in said
+        assert "already contains entry" in dwcp(*create, "--until", 3, code=1)
+        row = json.loads(dwcp(*create, "--until", stuck - 1, "-o", "json"))
+        assert (row["index"], row["revision"]) == (stuck - 1, revision)
+        assert f"revision {revision}" in dwcp("backup", "verify", row["file"], "--data", old)
+
+        recover = ("recover", "--data", old, "--to", new)
+        assert f"--lose-above {stuck - 1}" in dwcp(*recover, "--timeout", 1, code=1)
+        dwcp(*recover, "--lose-above", stuck - 1)
+        assert contents(old / "members") == before
+        dwcp("up", "--detach", "-f", new / "manifest.yaml", "--data", new)
+        assert dwcp("get", "--data", new, "key", "--prefix").count("precious") == 14
+    finally:
+        for data in (old, new):
+            if (data / "cluster.json").exists():
+                dwcp("down", "--data", data)
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}

@@ -66,6 +66,8 @@ def test_a_backup_under_load_begins_another_cluster(
     reliability.note("backup taken under load", load.result, f"{last['seconds']} s for the backup")
     pods = ("pods", "--selector=dwcp.dev/backup=now", source.where)
     sandbox.wait_until(lambda: "the end of its pod" if sandbox.get(*pods)["items"] else "", 30)
+    take(sandbox, namespace, "volume", fromVolume={"member": "source-1"})
+    assert last_of(sandbox, namespace, "volume")["revision"] >= last["revision"]
     sandbox.kubectl("delete", "dwcpcluster", "source", source.where)
 
     began = time.monotonic()

@@ -11,6 +11,7 @@ import asyncio
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -26,9 +27,11 @@ from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
 from dwcp_cli.backups.catalog import Catalog, Chain
 from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.replay import Replay, Verified
+from dwcp_cli.backups.volumes import Volumes
 from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_replica.node.restore_backup import pieces_of
 
+_WAY_OUT: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
 AGAIN_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
 """Half the time of a backup Pod. A chain that takes longer must not prevent a full backup."""
@@ -54,18 +57,30 @@ class Attempt:
         self._name = self._genesis.cluster + (f"_{series}" if series else "")
         self._known = known_of(data_dir)
         self._trust = trust_in(data_dir)
-        if permit_file is not None:
-            self._permit = permit_file.read_bytes()
-        else:
-            self._permit = fetch_backup.make_permit(self._genesis, admin_key(data_dir))
+        self._data_dir, self._permit_file = data_dir, permit_file
         self._catalog = catalog
         self._file = scratch / "download"
         self._stored_index = 0
         self._warnings: list[str] = []
 
-    def run(self, policy: Policy, timeout_s: float) -> dict[str, object]:
-        """Take the backup and describe it. Raises NotTakenError, BadCluster, OSError."""
-        row = self._take(policy.incremental, timeout_s)
+    @cached_property
+    def _permit(self) -> bytes:
+        if self._permit_file is not None:
+            return self._permit_file.read_bytes()
+        return fetch_backup.make_permit(self._genesis, admin_key(self._data_dir))
+
+    def run(
+        self, policy: Policy, timeout_s: float, volumes: Volumes | None = None
+    ) -> dict[str, object]:
+        """Take the backup from `volumes` or from the running members, and describe it.
+
+        Raises NotTakenError, BadCluster, BackupError, OSError.
+        """
+        if volumes is None:
+            row = self._take(policy.incremental, timeout_s)
+        else:
+            verified = volumes.take(self._genesis, self._file)
+            row = self._store(self._catalog.next_name(self._name, time.time()), verified)
         if policy.keep or policy.keep_days:
             self._prune(policy.keep or 1, policy.keep_days)
         row["seconds"] = round(time.monotonic() - self._began_s, 3)
@@ -129,7 +144,7 @@ class Attempt:
                     return replay.finish()
                 problems.append(f"{member.name}: it lacks the entries after {replay.index}")
             replay = None
-        raise NotTakenError("no member sent a valid backup: " + "; ".join(problems))
+        raise NotTakenError(f"no member sent a valid backup: {'; '.join(problems)}. {_WAY_OUT}")
 
     def _replay(self, chain: Chain | None) -> Replay:
         if chain is None:
@@ -142,7 +157,7 @@ class Attempt:
             try:
                 records = await follow(http, self._genesis, self._known, self._trust)
             except SystemExit:  # a schedule must outlive a cluster that is down
-                raise BadCluster("the cluster cannot be reached for a backup") from None
+                raise BadCluster(f"the cluster cannot be reached. {_WAY_OUT}") from None
             return await fetch_backup.members_of(http, records, self._trust)
 
     async def _download(self, member: Member, after: int | None) -> None:

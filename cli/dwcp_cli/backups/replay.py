@@ -110,10 +110,14 @@ class Replay:
         """Take one file. `label` names it in errors."""
         try:
             for part in parts_of(pieces):
-                for used in self._select(part):
-                    self._use(used)
+                self.take_part(part)
         except (BackupError, BackupFaultError, BackupDamagedError) as error:
             raise BackupError(f"{label}: {error}") from None
+
+    def take_part(self, part: BackupPart) -> None:
+        """Take one part of a file. Also raises BackupFaultError."""
+        for used in self._select(part):
+            self._use(used)
 
     def finish(self) -> Verified:
         """End the restore after the last file."""

@@ -167,7 +167,7 @@ class BackupReconciler:
         try:
             permit = _permit(admin_of(admin), bytes.fromhex(genesis))
             await self._writer.create(build.permit(attempt, permit))
-            await self._writer.create(build.backup_pod(attempt, client, self._settings.pod))
+            await self._writer.create(build.backup_pod(attempt, subject, self._settings.pod))
         except (StoreError, TakenError) as error:
             return str(error)
         return None

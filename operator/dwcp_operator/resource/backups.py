@@ -17,6 +17,15 @@ SINGULAR: Final = "dwcpbackup"
 SHORT_NAMES: Final = ("dwcpb",)
 
 
+class FromVolume(Model):
+    """A member's volume as the source of a backup."""
+
+    member: Label
+    """Name of the member. Its volume is mounted read-only."""
+    until: Annotated[int, Field(ge=0)] | None = None
+    """The last log entry to include. Absent: all entries that the volume proves."""
+
+
 class BackupSpec(BackupStore):
     """The cluster to back up, the destination and the schedule."""
 
@@ -32,6 +41,9 @@ class BackupSpec(BackupStore):
     after each backup."""
     keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
     """Also keep the backups that are needed to restore data from up to this many days ago."""
+    from_volume: FromVolume | None = None
+    """Read a member's volume instead of asking the members, if they cannot run. Such a backup is
+    always a full one."""
     suspend: bool = False
     """Pause the backups."""
 

@@ -103,13 +103,13 @@ async def test_the_pods_back_up_and_restore_a_cluster(
     store = {"s3": bucket, "keySecretName": "key"} if where == "s3" else {"claim": "backups"}
     raw = {**resource(cluster="demo", incremental=5, **store), "kind": "DWCPBackup"}
     attempt = build.Attempt(DWCPBackup.model_validate(raw), "uid", "permit")
-    pod = build.backup_pod(attempt, "client", SETTINGS)
+    pod = build.backup_pod(attempt, subject(), SETTINGS)
     async with History(tmp_path / "old") as old:
         await old.begin()
         secrets = {
             "s3": {k.replace("DWCP_S3_CA", "ca.crt"): v.encode() for k, v in s3.items()},
             "key": {"backup.key": old.key.read_bytes()},
-            "client": {"genesis.msgpack": msgspec.msgpack.encode(old.genesis)},
+            "demo-client": {"genesis.msgpack": msgspec.msgpack.encode(old.genesis)},
             "permit": {"permit": make_permit(old.genesis.record, old.operator.admin)},
         }
         for count in (3, 15, 2):

@@ -211,3 +211,19 @@ async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:
         assert status(server)["conditions"][0]["reason"] == "TakenWithWarning"
         del server.objects["dwcpbackups", "shop", "nightly"]
         assert await deadlines() == []
+
+
+@in_loop
+async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        source = {"member": "demo-2", "until": 0}
+        server.put("dwcpbackups", backup(fromVolume=source, incremental=5))
+        await loop(api).round()
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]["spec"]
+        claims = [v.get("persistentVolumeClaim") for v in pod["volumes"]]
+        assert {"claimName": subject().claim("demo-2"), "readOnly": True} in claims
+        words = " ".join(pod["containers"][0]["args"])
+        assert "--volumes /members/demo-2 --until 0" in words
+        assert "--incremental 0" in words

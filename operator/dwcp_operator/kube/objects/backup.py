@@ -6,11 +6,18 @@ import base64
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dwcp_operator.kube.objects.names import MANAGER, ORIGIN_PORT, SERVE_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    MANAGER,
+    MEMBER_LABEL,
+    ORIGIN_PORT,
+    SERVE_PORT,
+    Object,
+    Subject,
+)
 from dwcp_operator.kube.objects.pod import PodSettings, container_security, pod_security
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
-from dwcp_operator.resource.backups import KIND, DWCPBackup
+from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
 from dwcp_operator.resource.cluster import API_VERSION
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
@@ -20,6 +27,7 @@ _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
 _KEY: Final = "/etc/dwcp-key"
+_MEMBERS: Final = "/members"
 _SCRATCH: Final = "/scratch"
 _RESULT: Final = "/dev/termination-log"
 _REQUESTS: Final = {"cpu": "50m", "memory": "128Mi"}
@@ -70,12 +78,14 @@ def permit(attempt: Attempt, signed: bytes) -> Object:
     }
 
 
-def backup_pod(attempt: Attempt, client_secret: str, settings: PodSettings) -> Object:
+def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Object:
     """The Pod that writes one backup, and describes it when it exits."""
     spec = attempt.backup.spec
+    client_secret = subject.client_secret(subject.cluster.spec.clients[0])
+    incremental = spec.incremental if spec.from_volume is None else 0
     arguments = [
         *("backup", "create", "--data", _CLIENT, "--to", _location(spec), "--keep", str(spec.keep)),
-        *("--keep-days", str(spec.keep_days), "--incremental", str(spec.incremental)),
+        *("--keep-days", str(spec.keep_days), "--incremental", str(incremental)),
         *("--series", attempt.backup.metadata.name),
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
@@ -93,7 +103,27 @@ def backup_pod(attempt: Attempt, client_secret: str, settings: PodSettings) -> O
     body = _pod(attempt.metadata(), arguments, volumes, mounts, settings)
     _add_store(body, spec, read_only=False)
     body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_S}
+    if spec.from_volume is not None:
+        _add_member_volume(body, subject, spec.from_volume)
     return body
+
+
+def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> None:
+    (container,) = pod["spec"]["containers"]
+    claim = {"claimName": subject.claim(source.member), "readOnly": True}
+    pod["spec"]["volumes"].append({"name": "member", "persistentVolumeClaim": claim})
+    path = f"{_MEMBERS}/{source.member}"
+    container["volumeMounts"].append({"name": "member", "mountPath": path, "readOnly": True})
+    container["args"] += ["--volumes", path]
+    if source.until is not None:
+        container["args"] += ["--until", str(source.until)]
+    # The member's Pod may still have the volume, and then only its node can mount it.
+    labels = {**subject.selector, MEMBER_LABEL: source.member}
+    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": "kubernetes.io/hostname"}
+    wishes = [{"weight": 100, "podAffinityTerm": term}]
+    pod["spec"]["affinity"] = {
+        "podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": wishes}
+    }
 
 
 def restore_pod(subject: Subject, settings: PodSettings) -> Object:

@@ -1,0 +1,59 @@
+"""Reads a backup from the volume of a member that does not run. No entry is executed.
+
+The volume may be the last copy of the data, and may be mounted read-only. A start changes files,
+for example to cut off a damaged end of the log. So this module starts from a copy.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Generator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from dwcp.wire.backup import FORMAT, BackupHead, BackupPart
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.durable import DataDirectory, ForeignDirectory
+from dwcp_replica.durable.rekey import MEMBER, MemberFile
+from dwcp_replica.node.startup import recover
+from dwcp_replica.store.backup import shown
+from dwcp_replica.store.machine import StateMachine
+
+_NOT_NEEDED = shutil.ignore_patterns("archive", "documents.db*", "lost+found", "*.tmp")
+
+
+def volumes_in(path: Path) -> list[Path]:
+    """Return `path` if it is a member's volume, and otherwise the volumes directly below it."""
+    if (path / MEMBER).exists():
+        return [path]
+    return sorted(file.parent for file in path.glob(f"*/{MEMBER}"))
+
+
+def backup_of(
+    volume: Path, genesis: EpochRecord, machine: StateMachine | None
+) -> Generator[BackupPart, None, None]:
+    """Generate an unverified backup: the saved state, and the final entries after it.
+
+    It needs room for a copy of the volume in the temporary directory. Raises OSError and the
+    faults of `durable`. A damaged or hostile volume can cause other exceptions, too.
+    """
+    with ExitStack() as stack:
+        copy = Path(stack.enter_context(TemporaryDirectory())) / volume.name
+        shutil.copytree(volume, copy, ignore=_NOT_NEEDED, copy_function=shutil.copyfile)
+        member = msgspec.json.decode((copy / MEMBER).read_bytes(), type=MemberFile)
+        directory = DataDirectory.open(copy, name=member.name, cluster=genesis.cluster)
+        signed = stack.enter_context(closing(directory)).genesis
+        if signed is None or signed.record != genesis:
+            raise ForeignDirectory("it does not belong to this cluster")
+        found = recover(directory, genesis, machine)
+        stack.callback(found.state.close)
+        if found.wal is not None:
+            stack.callback(found.wal.close)
+        outline = found.core.outline(found.checkpoints.saved)
+        if outline is None or found.store.target is not None:
+            raise ForeignDirectory("it has no certified state")
+        head = BackupHead(FORMAT, signed, found.core.certified, outline.checkpoint, outline.body)
+        yield from shown(head, outline, None if outline.is_empty else found.checkpoints.view())

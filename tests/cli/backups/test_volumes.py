@@ -1,0 +1,77 @@
+"""Backups from the volumes of four stopped members, of which some are useless."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from dwcp import Client
+from dwcp.wire.records import EpochRecord
+from dwcp_cli.backups.errors import BackupError
+from dwcp_cli.backups.replay import Replay, Verified
+from dwcp_cli.backups.volumes import Volumes
+from dwcp_replica.node.stopped_member import volumes_in
+from replica.harness import PATIENT, Tasks
+from replica.wait import until
+
+Stopped = tuple[Path, EpochRecord]
+PUTS = 25
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
+    """The last volume lacks the last three puts."""
+
+    async def run() -> Stopped:
+        async with Tasks(tmp_path_factory.mktemp("stopped")) as cluster:
+            await cluster.bootstrap(PATIENT)
+            async with Client.connect(cluster.genesis.record, cluster.client) as client:
+                for number in range(PUTS):
+                    if number == PUTS - 3:
+                        await cluster.stop(cluster.places[3])
+                    await client.put(f"k{number}", "v")
+            second = cluster.running[cluster.places[1].name].running
+            await until(lambda: second.store.revision > PUTS, what="the last put")
+            return cluster.places[0].data.parent, cluster.genesis.record
+
+    return asyncio.run(run())
+
+
+def take(folder: Path, genesis: EpochRecord, file: Path, last: int | None = None) -> Verified:
+    taken = Volumes(folder, last, 60, "--until").take(genesis, file)
+    replay = Replay(genesis.hash())
+    replay.take("the file", [file.read_bytes()])
+    assert replay.finish() == taken
+    return taken
+
+
+def test_the_newest_volume_counts(stopped: Stopped, tmp_path: Path) -> None:
+    folder, genesis = stopped
+    assert take(folder, genesis, tmp_path / "all").revision == PUTS + 1
+    assert take(volumes_in(folder)[3], genesis, tmp_path / "one").revision <= PUTS - 2
+
+
+def test_a_backup_ends_at_the_named_entry(stopped: Stopped, tmp_path: Path) -> None:
+    last = take(*stopped, tmp_path / "all").origin.index
+    cut = take(*stopped, tmp_path / "cut", last - 2)
+    assert cut.origin.index == last - 2
+    assert cut.revision < PUTS + 1
+    with pytest.raises(BackupError, match=f"only up to {last}: .* --until {last}$"):
+        take(*stopped, tmp_path / "more", last + 1)
+
+
+def test_damaged_volumes_do_not_hide_a_good_one(
+    stopped: Stopped, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    first, _, third, _ = volumes_in(folder)
+    state = first / "state" / "live" / "data.mdb"
+    state.write_bytes(state.read_bytes().replace(b"k1", b"k!"))
+    (third / "genesis.msgpack").write_bytes(b"\xc1")
+    assert take(folder, stopped[1], tmp_path / "backup").revision == PUTS + 1
+    said = capsys.readouterr().err
+    assert f"{first} is not used" in said
+    assert f"{third} is not used" in said
