@@ -19,7 +19,7 @@ VALUE = bytes(1000)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(
     "limits",
-    [StoreLimits(answer_bytes=2000, shared_bytes=1500), StoreLimits(envelope_keys=0)],
+    [StoreLimits(answer_bytes=2000, shared_bytes=1500), StoreLimits(envelope_budget=0)],
     ids=["size", "work"],
 )
 def test_deferred_operations_are_executed_once_and_in_the_order_of_their_call(

@@ -440,7 +440,7 @@ class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
     """The operation was not executed, because those before it used up the request's budget.
 
     The client sends it again. All later operations of the request are deferred too. The first one
-    never is.
+    is deferred only if the client's other requests used up its budget for the log entry.
     """
 
 

@@ -126,6 +126,8 @@ class LmdbRecords:
         self._copying = threading.Lock()
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
+        self._skips: tuple[dict[bytes, bytes | None], ...] = ({}, {})
+        """Shortcuts for `_skip_changed`, forwards and backwards. They last until a commit."""
         self._changed: dict[bytes, bytes | None] = {}
         """Changes since the last seal that are included in the digest.
 
@@ -155,39 +157,63 @@ class LmdbRecords:
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See store.records.Reading. Combines the records on disk with the changes in memory."""
+        """See store.records.Reading."""
+        values, cursor = self._held.values, self._read.cursor(db=self.records_db)
+        with cursor:
+            for key in self._merged(cursor, low, high, reverse=reverse):
+                value = values.get(key)
+                yield key, cursor.value() if value is None else value
+
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """See store.records.Reading."""
+        with self._read.cursor(db=self.records_db) as cursor:
+            yield from self._merged(cursor, low, high, reverse=False)
+
+    def _merged(
+        self, cursor: Any, low: bytes, high: bytes | None, *, reverse: bool
+    ) -> Iterator[bytes]:
+        """Combine the keys on disk with the changes in memory. The cursor is at each stored key."""
         held, values = self._held.keys(low, high, reverse=reverse), self._held.values
         upper = next(held, None)
-        for key, value in self._stored(low, high, reverse=reverse):
-            while upper is not None and (upper > key if reverse else upper < key):
-                if (value_held := values[upper]) is not None:
-                    yield upper, value_held
-                upper = next(held, None)
-            if upper == key:
+        if not reverse:
+            found = cursor.set_range(low) if low else cursor.first()
+        else:
+            found = cursor.prev() if high and cursor.set_range(high) else cursor.last()
+        step = cursor.prev if reverse else cursor.next
+        while found:
+            key = cursor.key()
+            if key < low or (high is not None and key >= high):
+                break
+            if key in values:
+                found = self._skip_changed(cursor, reverse=reverse)
                 continue
-            yield key, value
-        while upper is not None:
-            if (value_held := values[upper]) is not None:
-                yield upper, value_held
-            upper = next(held, None)
+            while upper is not None and (upper > key if reverse else upper < key):
+                yield upper
+                upper = next(held, None)
+            yield key
+            found = step()
+        if upper is not None:
+            yield upper
+            yield from held
 
-    def _stored(
-        self, low: bytes, high: bytes | None, *, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        with self._read.cursor(db=self.records_db) as cursor:
-            if not reverse:
-                found = cursor.set_range(low) if low else cursor.first()
-                while found and (high is None or cursor.key() < high):
-                    yield cursor.item()
-                    found = cursor.next()
-                return
-            if high is None:
-                found = cursor.last()
+    def _skip_changed(self, cursor: Any, *, reverse: bool) -> bool:
+        """Move to the next stored record that has not changed. False if there is none.
+
+        The store cannot meter this work, because members commit at different times. So each passed
+        key remembers where its run ends, and a deleted range is walked only once.
+        """
+        skips, values = self._skips[reverse], self._held.values
+        step = cursor.prev if reverse else cursor.next
+        passed: list[bytes] = []
+        found = True
+        while found and (key := cursor.key()) in values:
+            passed.append(key)
+            if key in skips:
+                found = (end := skips[key]) is not None and cursor.set_key(end)
             else:
-                found = cursor.prev() if cursor.set_range(high) else cursor.last()
-            while found and cursor.key() >= low:
-                yield cursor.item()
-                found = cursor.prev()
+                found = step()
+        skips.update(dict.fromkeys(passed, cursor.key() if found else None))
+        return found
 
     def set(self, key: bytes, value: bytes) -> None:
         """See store.records.Records."""
@@ -371,6 +397,7 @@ class LmdbRecords:
         later = [layer for layer in later if layer.records or layer.nodes]
         gone = written.records.keys() - set().union(*(layer.records for layer in later))
         self._held.drop(gone)
+        self._skips = ({}, {})
         for place in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
             del self._nodes.held[place]
 

@@ -21,19 +21,19 @@ class Overlay:
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
         self._order: Any = None
-        self._fresh: list[bytes] = []
-        """Keys that were added since the last sorting."""
+        self._fresh: set[bytes] = set()
+        """Keys that were added or removed since the last sorting."""
 
     def set(self, key: bytes, value: bytes | None) -> None:
         """Set a value."""
-        if self._order is not None and key not in self.values:
-            self._fresh.append(key)
+        if self._order is not None and (value is None or self.values.get(key) is None):
+            self._fresh.add(key)
         self.values[key] = value
 
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
+    def update(self, changes: Mapping[bytes, bytes]) -> None:
         """Set several values."""
         if self._order is not None:
-            self._fresh += [key for key in changes if key not in self.values]
+            self._fresh.update([key for key in changes if self.values.get(key) is None])
         self.values.update(changes)
 
     def drop(self, keys: Iterable[bytes]) -> None:
@@ -44,11 +44,15 @@ class Overlay:
         self._fresh.clear()
 
     def keys(self, low: bytes, high: bytes | None, *, reverse: bool) -> Iterator[bytes]:
-        """The keys in [low, high), in order."""
-        if self._order is None:
-            self._order = SortedList(self.values)
-        elif self._fresh:
-            self._order.update(self._fresh)
+        """The keys in [low, high), in order. Removed records are left out, and cost nothing."""
+        values = self.values
+        if self._order is None or len(self._fresh) > len(self._order):
+            self._order = SortedList([key for key, value in values.items() if value is not None])
+        else:
+            for key in self._fresh:
+                self._order.discard(key)
+                if values[key] is not None:
+                    self._order.add(key)
         self._fresh.clear()
         found: Iterator[bytes] = self._order.irange(
             low, high, inclusive=(True, False), reverse=reverse

@@ -19,7 +19,7 @@ from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.store import Store
-from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, read_page
+from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, read_page, trimmed
 
 PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
@@ -29,6 +29,12 @@ PULLS_PER_CLIENT_MAX: Final = 4096
 PAGE_BYTES_MAX: Final = 1024 * 1024
 PAGE_EVENTS_MAX: Final = 10_000
 """The maximum number of events scanned for one page. The client pulls again for the rest."""
+PAGE_BUDGET: Final = 20_000
+"""The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
+TURN_BUDGET: Final = 20_000
+"""After this much work for one client, the pulls of the others go first."""
+PULL_UNITS: Final = 40
+"""The cost of answering a pull, which is mostly its signature."""
 
 Answering = Callable[[Answer], None]
 
@@ -76,7 +82,7 @@ class PendingPulls:
         ):
             return False
         self._drop(place)
-        waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
+        waiting = _Waiting(client, trimmed(pull), request, answer, time.monotonic(), pull.after)
         self._waiting[place] = waiting
         self._held[client] += 1
         self._arrived.append(waiting)
@@ -123,19 +129,29 @@ class PendingPulls:
     async def _serve(self) -> None:
         began_s = time.monotonic()
         due = self._due()
+        spent: Counter[bytes] = Counter()
         for waiting in due:
+            if spent[waiting.client] > TURN_BUDGET:
+                self._arrived.append(waiting)
+                self._filled.set()
+                continue
+            meter = self._store.key_store.meter
+            before = meter.used
             try:
                 self._answer(waiting)
             except Exception:
                 self._drop((waiting.answer, waiting.pull.watch))
                 self._arrived += due  # or their events would count as already examined
                 raise
+            spent[waiting.client] += PULL_UNITS + meter.used - before
             if time.monotonic() - began_s > SLICE_S_MAX:
                 await asyncio.sleep(0)
                 if self._store.target is not None:
                     self._arrived += due
                     return
                 began_s = time.monotonic()
+        if self._arrived:
+            await asyncio.sleep(0)  # `run` goes on without waiting
 
     def _due(self) -> list[_Waiting]:
         """The pulls that are new, match an event, or have waited long."""
@@ -144,7 +160,7 @@ class PendingPulls:
         for waiting in due:
             waiting.quiet = max(waiting.quiet, before)
         arrived, self._arrived = self._arrived, []
-        due.update(dict.fromkeys(arrived))
+        due = dict.fromkeys(arrived) | due  # those that missed their turn come first
         limit_s = time.monotonic() - PROGRESS_S
         for waiting in self._waiting.values():
             if waiting.since_s > limit_s:
@@ -186,6 +202,7 @@ class PendingPulls:
             bytes_max=PAGE_BYTES_MAX,
             events_max=PAGE_EVENTS_MAX,
             quiet=waiting.quiet,
+            budget=PAGE_BUDGET,
         )
         if not is_news(pull, seen) and time.monotonic() - waiting.since_s < PROGRESS_S:
             waiting.quiet = seen.upto

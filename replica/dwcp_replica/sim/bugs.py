@@ -403,7 +403,7 @@ def lost_writes(patches: Patches) -> None:
         return PutResponse()
 
     patches.set(Mvcc, "put", put)
-    patches.set(Mvcc, "put_run", lambda _self, _operations: 0)  # use `put` for each write
+    patches.set(Mvcc, "put_run", lambda *_: 0)  # use `put` for each write
 
 
 def early_messages_uncounted(patches: Patches) -> None:

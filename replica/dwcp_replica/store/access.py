@@ -40,10 +40,13 @@ from dwcp.wire.operations import (
 from dwcp.wire.strategies import StrategiesGetRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, decoder, encode
+from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.undo import UndoRecords
 
 DOCUMENT_PREFIX = b"documents/"
 """Permissions apply to keys. For this purpose, documents are keys with this prefix."""
+GRANTS_PER_UNIT = 32
+"""Comparing a key with this many grants is one unit of work."""
 NOTHING = Access()
 """The permissions of anybody who is not a client."""
 _FOR_ALL_CLIENTS = (StatusRequest, AccessGetRequest, AccountsGetRequest, StrategiesGetRequest)
@@ -55,8 +58,11 @@ _decode = decoder(Access)
 class AccessTable:
     """The permissions of clients, by public key (32 bytes). `keys_of` lists a lease's keys."""
 
-    def __init__(self, records: UndoRecords, keys_of: Callable[[int], tuple[bytes, ...]]) -> None:
+    def __init__(
+        self, records: UndoRecords, keys_of: Callable[[int], tuple[bytes, ...]], meter: Meter
+    ) -> None:
         self._records = records
+        self._meter = meter
         self._latest: tuple[bytes, Access | None] | None = None
         """The entry that was read last. All operations of an envelope need the same one."""
         self._keys_of = keys_of
@@ -76,6 +82,10 @@ class AccessTable:
             data = self._records.get(ACCESS + client)
             self._latest = (client, None if data is None else _decode(data))
         return self._latest[1]
+
+    def forget(self) -> None:
+        """Drop what was derived from the records, because changes were undone."""
+        self._latest = None
 
     def set(self, request: AccessSetRequest) -> AccessSetResponse:
         """Change a client's entry."""
@@ -108,6 +118,8 @@ class AccessTable:
         return failures.PERMISSION_DENIED
 
     def _allows(self, entry: Access, operation: KeyOperation) -> bool:
+        cost = len(entry.grants) // GRANTS_PER_UNIT
+        self._meter.charge(cost)
         match operation:
             case PutRequest(key=key, prev_kv=shows):
                 return _touches(entry, key, b"", shows=shows)
@@ -116,6 +128,7 @@ class AccessTable:
             case RangeRequest(key=key, range_end=end):
                 return _covered(entry, key, end, write=False)
             case TxnRequest(compare=compare, success=success, failure=failure):
+                self._meter.charge(cost * len(compare))
                 reads = (_covered(entry, c.key, c.range_end, write=False) for c in compare)
                 return all(reads) and all(self._allows(entry, o) for o in (*success, *failure))
             case DocumentRequest(document=document):

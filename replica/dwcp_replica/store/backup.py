@@ -357,6 +357,7 @@ class _Working:
     def __init__(self, records: StateRecords) -> None:
         self.get = records.get
         self.scan = records.scan
+        self.keys = records.keys
         self.set = records.set
         self.update = records.update
         self.remove = records.remove

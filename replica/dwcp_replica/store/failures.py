@@ -21,6 +21,11 @@ COMPACTED: Final = Failure(11, "etcdserver: mvcc: required revision has been com
 FUTURE_REVISION: Final = Failure(11, "etcdserver: mvcc: required revision is a future revision")
 TTL_TOO_LARGE: Final = Failure(11, "etcdserver: too large lease TTL")
 CORRUPT: Final = Failure(15, "etcdserver: corrupt cluster")
+OVER_BUDGET: Final = Failure(
+    8,
+    "the operation reads or writes too many keys or bytes, and changed nothing: use a limit or a "
+    "narrower range, or split the transaction",
+)
 KEY_TOO_LONG: Final = Failure(3, f"a key has at most {MAX_KEY_BYTES} bytes: use a shorter one")
 ACCOUNTS_TOO_LARGE: Final = Failure(8, "users and roles would take more than 1 MiB")
 ACCOUNTS_CHANGED: Final = Failure(ABORTED, "users or roles were changed at the same time")
@@ -32,13 +37,6 @@ def too_large(answer_bytes_max: int) -> Failure:
         8,
         f"the answer is larger than {answer_bytes_max} bytes: use limit, keys_only or a "
         "narrower range",
-    )
-
-
-def too_expensive(keys_max: int) -> Failure:
-    """A transaction examined too many keys. Nothing was changed."""
-    return Failure(
-        8, f"the transaction examines more than {keys_max} keys: split it, or use narrower ranges"
     )
 
 

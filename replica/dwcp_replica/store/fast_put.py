@@ -2,7 +2,8 @@
 
 A run of plain puts takes a quarter of the time of as many calls of `Mvcc.put`, because all records
 are written together at the end. The stored bytes are the same: tests/replica/store/test_fast_put.py
-compares both ways.
+compares both ways. The structs Version, Event, Live and Tip of layout.py are written as tuples
+here. Their encoding is the same, and tuples are faster.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from dwcp_replica.store.layout import (
     decoder,
     encode,
 )
+from dwcp_replica.store.meter import WRITE_UNITS, WRITTEN_BYTES_PER_UNIT
 from dwcp_replica.store.undo import UndoRecords
 
 VERSION_OVERHEAD_BYTES: Final = 64
@@ -42,21 +44,20 @@ def put_run(
     index: KeyIndex,
     operations: Iterable[Operation],
     free_bytes: int,
-) -> list[bytes]:
+    budget: int,
+) -> tuple[list[bytes], int]:
     """Execute the plain puts at the beginning of `operations`, each in its own revision.
 
-    Returns their keys. The run ends before an operation that is not a put, is invalid, exceeds
-    the quota, has a lease, or needs the old value, and before a put to a key that was deleted
-    before.
-
-    The structs Version, Event, Live and Tip of layout.py are written as tuples here. Their encoding
-    is the same, and tuples are faster.
+    Returns their keys and their cost (meter.py). The run ends before an operation that is not a
+    put, is invalid, exceeds the quota or the budget, has a lease, or needs the old value, and
+    before a put to a key that was deleted before.
     """
     get, written = records.get, dict[bytes, bytes]()
     revision, history, done = head.revision, head.history, []
     first = revision + 1
     events: list[bytes] = []
-    left_bytes = free_bytes
+    created: list[bytes] = []
+    left_bytes, used = free_bytes, 0
 
     def event_at(revision: int, sub: int) -> bytes | None:
         return events[revision - first] if revision >= first else event_log.get(revision, sub)
@@ -72,6 +73,9 @@ def put_run(
             break
         live_key = LIVE + key
         data = written.get(live_key) or get(live_key)
+        cost = WRITE_UNITS + (len(value) + len(data or b"")) // WRITTEN_BYTES_PER_UNIT
+        if used + cost > budget:
+            break
         revision += 1
         event: tuple[object, ...]
         if data is not None:
@@ -90,18 +94,19 @@ def put_run(
             now = (revision, revision, 1, value, 0)
             place, jump, further = (revision, 0, 0), None, None
             event = (key, _DELETED, None, None, None, history)
-            index.added(live_key)
+            created.append(live_key)
         events.append(encode(event))
         written[live_key] = encode((now, (place, jump, further)))
         history = sha256(history + encode((key, now))).digest()
         left_bytes -= size_bytes
+        used += cost
         done.append(key)
     if done:
         head.revision, head.history = head.revision + len(done), history
         head.stored_bytes += free_bytes - left_bytes
         records.update(written | event_log.records_for(first, events))
-        index.keep()
-    return done
+        index.added(created)
+    return done, used
 
 
 def jumps(

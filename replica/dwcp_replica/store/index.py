@@ -6,6 +6,7 @@ to date afterwards. Results and their reported cost are the same without it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from sortedcontainers import SortedList
@@ -15,47 +16,35 @@ from dwcp_replica.store.records import Reading
 
 
 class KeyIndex:
-    """The record keys of all existing keys, in order. Changes can be undone."""
+    """The record keys of all existing keys, in order. Change the records first, then the index."""
 
     def __init__(self, records: Reading) -> None:
         self._records = records
         self._keys: Any = None
-        self._changes: list[tuple[bytes, bool]] = []
-        self._is_new = False
 
     def count(self, low: bytes, high: bytes) -> int:
         """Count the keys in [low, high)."""
         if self._keys is None:
-            self._keys = SortedList(key for key, _ in self._records.scan(LIVE, after(LIVE)))
-            self._is_new = True
+            self._keys = SortedList(self._records.keys(LIVE, after(LIVE)))
         found: int = self._keys.bisect_left(high) - self._keys.bisect_left(low)
         return found
 
-    def added(self, key: bytes) -> None:
-        """Record that a key was created."""
+    def added(self, keys: Iterable[bytes]) -> None:
+        """Record that these keys were created."""
         if self._keys is not None:
-            self._keys.add(key)
-            self._changes.append((key, True))
+            for key in keys:
+                self._keys.add(key)
 
     def removed(self, key: bytes) -> None:
         """Record that a key was deleted."""
         if self._keys is not None:
             self._keys.remove(key)
-            self._changes.append((key, False))
 
-    def keep(self) -> None:
-        """Accept the changes since the last call."""
-        self._changes.clear()
-        self._is_new = False
-
-    def undo(self) -> None:
-        """Undo the changes since the last `keep`. An index that was built since then is dropped."""
-        if self._is_new:
-            self._keys = None
-            self._changes.clear()
-        for key, was_added in reversed(self._changes):
-            if was_added:
-                self._keys.remove(key)
-            else:
-                self._keys.add(key)
-        self._changes.clear()
+    def restored(self, records: Mapping[bytes, bytes | None]) -> None:
+        """Follow records that were undone, whether or not the index had their changes."""
+        if self._keys is not None:
+            for key, value in records.items():
+                if key.startswith(LIVE):
+                    self._keys.discard(key)
+                    if value is not None:
+                        self._keys.add(key)

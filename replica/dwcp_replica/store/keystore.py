@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final, assert_never
 
+from msgspec import structs
+
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.frontiers import FrontierGetRequest
 from dwcp.wire.operations import (
@@ -45,11 +47,12 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.strategies import StrategiesGetRequest, StrategiesSetRequest
 from dwcp_replica.store import failures
-from dwcp_replica.store.access import AccessTable
+from dwcp_replica.store.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.accounts import AccountTable
 from dwcp_replica.store.frontiers import FrontierTable
 from dwcp_replica.store.layout import KEY_HEAD, KeyHead, decoder, encode
 from dwcp_replica.store.leases import ID_OVERHEAD_BYTES, Leases
+from dwcp_replica.store.meter import UNLIMITED, WRITE_UNITS, OverBudgetError
 from dwcp_replica.store.mvcc import Mvcc
 from dwcp_replica.store.records import Records
 from dwcp_replica.store.strategies import StrategyTable
@@ -67,8 +70,8 @@ _SETTINGS_READS: Final = (
 )
 _DESPITE_CORRUPT: Final = (AlarmRequest, StatusRequest, AccessGetRequest, AccountsGetRequest)
 """A gateway checks the caller's rights before it clears the alarm."""
-_SETTINGS_BYTES_PER_KEY: Final = 256
-"""Decoding this many bytes of settings counts like examining one key."""
+_SETTINGS_BYTES_PER_UNIT: Final = 64
+"""Decoding and encoding this many bytes of settings is one unit of work."""
 
 _decode_head = decoder(KeyHead)
 
@@ -79,12 +82,14 @@ class KeyLimits:
 
     `service_gap_ms`: if the next entry comes this much later than a lease should have ended, there
     was an outage, and all leases get their full time again.
+
+    `operation_budget`: the work that one operation may do, see meter.py.
     """
 
     quota_bytes: int = 2 * 1024**3
     leases: int = 131_072
     service_gap_ms: int = 3000
-    transaction_keys: int = 200_000
+    operation_budget: int = 150_000
 
 
 class KeyStore:
@@ -101,13 +106,35 @@ class KeyStore:
         head = KeyHead() if data is None else _decode_head(data)
         self.keys = Mvcc(self._records, head, limits.quota_bytes)
         self.leases = Leases(self.keys, self._records, limits.leases, limits.service_gap_ms)
-        self._transactions = Transactions(self.keys, self._records, limits.transaction_keys)
-        self.access = AccessTable(self._records, self.leases.attached)
+        self._transactions = Transactions(self.keys)
+        self.meter = self.keys.meter
+        self.access = AccessTable(self._records, self.leases.attached, self.meter)
         self._accounts = AccountTable(self._records)
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
         self._saved = data
         self._documents: list[DocumentRequest] = []
+        self._marks: list[tuple[KeyHead, int]] = []
+
+    def mark(self) -> None:
+        """Start changes that `keep` or `undo` must end. Marks nest."""
+        self._records.mark()
+        self._marks.append((structs.replace(self.keys.head), len(self._documents)))
+
+    def keep(self) -> None:
+        """Keep the changes since the last `mark`."""
+        self._records.keep()
+        self._marks.pop()
+
+    def undo(self) -> None:
+        """Undo the changes since the last `mark`. Every cache must be reset here."""
+        head, documents = self._marks.pop()
+        restored = self._records.undo()
+        self.keys.undone(head, restored)
+        del self._documents[documents:]
+        if restored:
+            self.leases.forget()
+            self.access.forget()
 
     def take_documents(self) -> list[DocumentRequest]:
         """Return the document operations executed since the last call.
@@ -143,31 +170,64 @@ class KeyStore:
         """The agreed time at which an entry is needed even without client requests, or None."""
         return stamp_ms if self.keys.has_garbage else self.leases.next_due_ms()
 
-    def put_run(self, operations: Sequence[Operation], start: int, client: bytes) -> int:
+    def put_run(
+        self, operations: Sequence[Operation], start: int, client: bytes, budget: int = UNLIMITED
+    ) -> int:
         """Execute the plain puts from `operations[start]` on, faster than `execute`.
 
-        Returns their number.
+        Returns their number. Together they cost at most `budget`.
 
         Each gives an empty PutResponse, which does not count towards the size of the answer.
         """
+        entry = self.access.of(client)
+        if entry is not None and len(entry.grants) >= GRANTS_PER_UNIT:
+            return 0  # checking the permissions is work that the run does not count
         run: Iterable[Operation] = map(operations.__getitem__, range(start, len(operations)))
-        if self.access.of(client) is not None:
+        if entry is not None:
             run = takewhile(lambda one: self._may_put(client, one), run)
-        return self.keys.put_run(run)
+        return self.keys.put_run(run, min(budget, self._limits.operation_budget))
 
     def _may_put(self, client: bytes, operation: Operation) -> bool:
         return isinstance(operation, PutRequest) and self.access.refusal(client, operation) is None
 
     def execute(
-        self, operation: KeyOperation, answer_bytes_max: int, client: bytes = b""
+        self,
+        operation: KeyOperation,
+        answer_bytes_max: int,
+        client: bytes = b"",
+        budget: int | None = None,
     ) -> tuple[Result, int]:
-        """Execute one operation.
+        """Execute one operation completely. After a Failure or an exception, nothing has changed.
 
         Returns its result, and the result's size within the envelope's answer.
 
-        Without a `client`, permissions are not checked.
+        Without a `client`, permissions are not checked. `budget` replaces the usual budget, and
+        also applies to deletions.
         """
-        result: Result | None = check(operation)
+        usual = budget is None
+        self.meter.start(self._limits.operation_budget if budget is None else budget, exempts=usual)
+        self.mark()
+        try:
+            result, size_bytes = self._metered(operation, answer_bytes_max, client)
+        except OverBudgetError:
+            result, size_bytes = failures.OVER_BUDGET, 0
+        except BaseException:
+            self.undo()
+            raise
+        finally:
+            self.meter.stop()
+        if type(result) is Failure:
+            full = self.keys.head.full
+            self.undo()
+            self.keys.head.full = full  # a refused write raises NOSPACE
+        else:
+            self.keep()
+        return result, size_bytes
+
+    def _metered(
+        self, operation: KeyOperation, answer_bytes_max: int, client: bytes
+    ) -> tuple[Result, int]:
+        result: Result | None = check(operation, self.meter)
         if result is None and client:
             result = self.access.refusal(client, operation)
         if "CORRUPT" in self.keys.head.raised and not isinstance(operation, _DESPITE_CORRUPT):
@@ -177,15 +237,18 @@ class KeyStore:
             self.keys.end_revision()
         if type(operation) in _SETTINGS_READS:
             size_bytes = len(encode(result))
-            self.keys.looked_at += size_bytes // _SETTINGS_BYTES_PER_KEY
+            self.meter.charge(size_bytes // _SETTINGS_BYTES_PER_UNIT)
             if size_bytes > answer_bytes_max:
                 return failures.too_large(answer_bytes_max), 0
-            return result, size_bytes
-        if type(result) is LeaseTimeToLiveResponse:
-            return result, sum(map(len, result.keys))
-        if type(result) is LeaseLeasesResponse:
-            return result, len(result.leases) * ID_OVERHEAD_BYTES
-        return result, answer_bytes(result)
+        elif type(result) is LeaseTimeToLiveResponse:
+            size_bytes = sum(map(len, result.keys))
+        elif type(result) is LeaseLeasesResponse:
+            size_bytes = len(result.leases) * ID_OVERHEAD_BYTES
+        else:
+            size_bytes = answer_bytes(result)
+        if size_bytes:
+            self.meter.charge(0, written_bytes=size_bytes)
+        return result, size_bytes
 
     def _execute(self, operation: KeyOperation, answer_bytes_max: int, client: bytes) -> Result:
         if isinstance(operation, RangeRequest):  # the usual ones first, because patterns are slow
@@ -272,16 +335,19 @@ class KeyStore:
         | LeaseLeasesRequest,
         answer_bytes_max: int,
     ) -> Result:
+        self.meter.charge(WRITE_UNITS)
         match operation:
             case LeaseGrantRequest():
                 return self.leases.grant(operation)
             case LeaseRevokeRequest():
-                return self.leases.revoke(operation)
+                with self.meter.exempt():
+                    return self.leases.revoke(operation)
             case LeaseKeepAliveRequest():
                 return self.leases.keep_alive(operation)
             case LeaseTimeToLiveRequest():
                 return self.leases.time_to_live(operation, answer_bytes_max)
             case LeaseLeasesRequest():
+                self.meter.charge(self.keys.head.leases)
                 return self.leases.list(answer_bytes_max)
             case _:
                 assert_never(operation)

@@ -172,12 +172,12 @@ def after(prefix: bytes) -> bytes:
 def bounds(kind: bytes, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
     """Convert [key, range_end) into an interval of record keys. It is empty if high <= low."""
     if not range_end:
-        return kind + _clamped(key), kind + _clamped(key + b"\0")
-    high = after(kind) if range_end == FROM_KEY else kind + _clamped(range_end)
-    return kind + _clamped(key), high
+        return kind + clamped(key), kind + clamped(key + b"\0")
+    high = after(kind) if range_end == FROM_KEY else kind + clamped(range_end)
+    return kind + clamped(key), high
 
 
-def _clamped(key: bytes) -> bytes:
+def clamped(key: bytes) -> bytes:
     """Shorten a bound so that it fits into a record key. No stored key changes sides."""
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 

@@ -168,9 +168,15 @@ class Leases:
     def attached(self, id_: int) -> tuple[bytes, ...]:
         """The keys that belong to a lease."""
         prefix = ATTACHED + signed(id_)
-        keys = tuple(key[9:] for key, _ in self._records.scan(prefix, after(prefix)))
-        self._keys.looked_at += len(keys)
-        return keys
+        keys: list[bytes] = []
+        for key in self._records.keys(prefix, after(prefix)):
+            self._keys.meter.charge(1)
+            keys.append(key[9:])
+        return tuple(keys)
+
+    def forget(self) -> None:
+        """Drop what was derived from the records, because changes were undone."""
+        self._next_due = None
 
     # --- inside -------------------------------------------------------------------------------
 

@@ -13,9 +13,10 @@ from dwcp_replica.store.sessions import SessionLimits
 class StoreLimits:
     """Limits of requests. Where etcd has a limit, its default is used.
 
-    - `envelope_keys`: the number of keys that the operations of an envelope may examine. Beyond it,
-      the remaining operations are deferred, because a replica does nothing else while it executes
-      an envelope.
+    - `envelope_budget`: once the operations of an envelope have done this much work (meter.py), the
+      remaining ones are deferred. A replica does nothing else while it executes an envelope.
+    - `entry_budget`: once a client has done this much work in one log entry, each of its further
+      envelopes there gets only `small_budget`. What needs more is deferred.
     - `answer_bytes`: the maximum size of one operation's result.
     - `shared_bytes`: once an envelope's results are larger, the remaining operations are deferred.
       This size and `answer_bytes` together must fit into one message.
@@ -23,7 +24,9 @@ class StoreLimits:
 
     envelope_bytes: int = MAX_ENVELOPE_BYTES
     envelope_operations: int = MAX_ENVELOPE_OPERATIONS
-    envelope_keys: int = 200_000
+    envelope_budget: int = 70_000
+    entry_budget: int = 200_000
+    small_budget: int = 256
     answer_bytes: int = 8 * 1024**2
     shared_bytes: int = 1024**2
     keys: KeyLimits = field(default_factory=KeyLimits)

@@ -11,11 +11,13 @@ layout.py describes the records.
 
 from __future__ import annotations
 
+import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
 from heapq import merge
 from itertools import islice
+from operator import itemgetter
 from typing import Any, Final
 
 from msgspec import structs
@@ -57,16 +59,16 @@ from dwcp_replica.store.layout import (
     shown,
     signed,
 )
+from dwcp_replica.store.meter import SEEK_UNITS, WRITE_UNITS, Meter
 from dwcp_replica.store.undo import UndoRecords
 
 RECOVERED_SIXTEENTHS: Final = 15
 """The store clears NOSPACE when at most this many sixteenths of the quota are used."""
 
 COUNTED_MAX: Final = 2000
-"""Up to this many keys or revisions are counted one by one."""
-
-BYTES_PER_KEY: Final = 8192
-"""Reading this many bytes of a record counts like examining one more key."""
+"""Up to this many keys are counted one by one."""
+COUNTED_PER_UNIT: Final = 4
+"""Counting keys without their values is this much cheaper than reading them."""
 
 HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
@@ -120,9 +122,14 @@ def _fetch_max(request: RangeRequest) -> int | None:
     """
     if request.count_only:
         return 0
-    if request.limit <= 0 or request.sort_order != "NONE" or _is_filtered(request):
+    needs_all = request.sort_order != "NONE" or _is_filtered(request)
+    if request.limit <= 0 or (needs_all and request.sort_target != "KEY"):
         return None
     return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
+
+
+def _is_reversed(request: RangeRequest) -> bool:
+    return request.sort_order == "DESCEND" and request.sort_target == "KEY"
 
 
 def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
@@ -132,16 +139,21 @@ def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
     return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
 
 
-def _gather(found: Iterable[KeyValue], request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-    """Keep the keys that may be part of the answer, and count all. None if they are too large."""
-    is_filtered = _is_filtered(request)
+def _gather(
+    found: Iterator[KeyValue], request: RangeRequest
+) -> tuple[list[KeyValue] | None, int, bool]:
+    """Keep the keys that may be part of the answer, or None if they are too large.
+
+    Also returns how many keys it took from `found`, and whether these are all.
+    """
+    fetch_max, counter = _fetch_max(request), itertools.count()
+    wanted: Iterator[KeyValue] = map(itemgetter(0), zip(found, counter, strict=False))
+    if _is_filtered(request):
+        wanted = (kv for kv in wanted if not _is_pruned(kv, request))
     drops_values = request.keys_only and request.sort_target != "VALUE"
     kept: list[KeyValue] = []
-    count = size_bytes = 0
-    for kv in found:
-        count += 1
-        if is_filtered and _is_pruned(kv, request):
-            continue
+    size_bytes = 0
+    for kv in islice(wanted, fetch_max):
         kept.append(structs.replace(kv, value=b"") if drops_values else kv)
         size_bytes += stored_bytes(kept[-1])
         if size_bytes > HELD_BYTES_MAX:
@@ -149,8 +161,8 @@ def _gather(found: Iterable[KeyValue], request: RangeRequest) -> tuple[list[KeyV
                 kept = _sorted(kept, request)[: request.limit + 1]
                 size_bytes = sum(map(stored_bytes, kept))
             if size_bytes > HELD_BYTES_MAX // 2:
-                return None, count
-    return kept, count
+                return None, 0, True
+    return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
 
 class Mvcc:
@@ -161,8 +173,7 @@ class Mvcc:
 
     def __init__(self, records: UndoRecords, head: KeyHead, quota_bytes: int) -> None:
         self.head = head
-        self.looked_at = 0
-        """The number of keys and old versions examined since the start. Not part of the state."""
+        self.meter = Meter()
         self._records = records
         self._quota_bytes = quota_bytes
         self._sub = 0
@@ -184,7 +195,8 @@ class Mvcc:
 
     def put(self, request: PutRequest, answer_bytes_max: int) -> PutResponse | Failure:
         """Write one key."""
-        live = self.live(request.key)
+        data = self._records.get(LIVE + request.key)
+        live = None if data is None else _decode_live(data)
         previous = None if live is None else live.now
         prev_kv = shown(request.key, previous) if request.prev_kv and previous else None
         if prev_kv is not None and stored_bytes(prev_kv) > answer_bytes_max:
@@ -204,22 +216,24 @@ class Mvcc:
         size_bytes = _version_bytes(request.key, value)
         if self.refuses(size_bytes):
             return failures.NO_SPACE
+        self.meter.charge(WRITE_UNITS, written_bytes=len(value) + len(data or b""))
         self._write(request.key, live, now)
         self.head.stored_bytes += size_bytes
         return PutResponse(prev_kv=prev_kv)
 
-    def put_run(self, operations: Iterable[Operation]) -> int:
+    def put_run(self, operations: Iterable[Operation], budget: int) -> int:
         """Execute the plain puts at the beginning of `operations` (fast_put.py).
 
-        Returns their number.
+        Returns their number. Together they cost at most `budget`.
         """
         assert self._sub == 0, "a revision is being made"
         if self.head.full or self.head.raised:
             return 0
         free_bytes = self._quota_bytes - self.head.stored_bytes
-        keys = put_run(
-            self.head, self._records, self._event_log, self._index, operations, free_bytes
+        keys, cost = put_run(
+            self.head, self._records, self._event_log, self._index, operations, free_bytes, budget
         )
+        self.meter.charge(cost)
         if self._written is not None:
             self._written.update(keys)
         return len(keys)
@@ -248,17 +262,20 @@ class Mvcc:
     def delete_range(
         self, request: DeleteRangeRequest, answer_bytes_max: int
     ) -> DeleteRangeResponse | Failure:
-        """Delete keys, all in one revision."""
-        low, high = bounds(LIVE, request.key, request.range_end)
-        gone = [(key[1:], _decode_live(data)) for key, data in self._scan(low, high)]
-        self.looked_at += len(gone)
-        prev_kvs: tuple[KeyValue, ...] = ()
-        if request.prev_kv:
-            prev_kvs = tuple(shown(key, live.now) for key, live in gone)
-            if sum(map(stored_bytes, prev_kvs)) > answer_bytes_max:
-                return failures.too_large(answer_bytes_max)
-        for key, live in gone:
-            self._write(key, live, None)
+        """Delete keys, all in one revision. Their number is not limited by the budget."""
+        self.meter.charge(SEEK_UNITS)
+        gone: list[tuple[bytes, Live]] = []
+        size_bytes = 0
+        with self.meter.exempt():
+            for key, data in self._scan(*bounds(LIVE, request.key, request.range_end)):
+                live = _decode_live(data)
+                gone.append((key[1:], live))
+                size_bytes += _version_bytes(key[1:], live.now.value)
+                if request.prev_kv and size_bytes > answer_bytes_max:
+                    return failures.too_large(answer_bytes_max)
+            for key, live in gone:
+                self._delete(key, live)
+        prev_kvs = tuple(shown(key, live.now) for key, live in gone) if request.prev_kv else ()
         return DeleteRangeResponse(deleted=len(gone), prev_kvs=prev_kvs)
 
     def compact(self, request: CompactionRequest) -> CompactionResponse | Failure:
@@ -288,19 +305,15 @@ class Mvcc:
     def live(self, key: bytes) -> Live | None:
         """Return the current version of a key, or None."""
         data = None if len(key) > MAX_KEY_BYTES else self._records.get(LIVE + key)
-        if data is None:
-            return None
-        self.looked_at += len(data) // BYTES_PER_KEY
-        return _decode_live(data)
+        self.meter.charge(1, len(data or b""))
+        return None if data is None else _decode_live(data)
 
     def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
         """Return the current versions of the keys in [key, range_end)."""
         if range_end:
             for _, data in self._scan(*bounds(LIVE, key, range_end)):
-                self.looked_at += 1
                 yield _decode_live(data).now
         elif (live := self.live(key)) is not None:
-            self.looked_at += 1
             yield live.now
 
     def check_put(self, request: PutRequest) -> Failure | None:
@@ -337,18 +350,17 @@ class Mvcc:
         """Delete an existing key, as part of the current revision."""
         live = self.live(key)
         assert live is not None, "an attached key exists"
-        self._write(key, live, None)
+        self._delete(key, live)
 
     def end_revision(self) -> None:
         """Complete the current revision. If nothing was written, there is no new one."""
         self.head.revision += min(self._sub, 1)
         self._sub = 0
-        self._index.keep()
 
-    def forget_revision(self) -> None:
-        """Forget the current revision, after its records were undone."""
-        self._sub = 0
-        self._index.undo()
+    def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
+        """Go back to an earlier head, after the records were undone."""
+        self.head, self._sub = head, 0
+        self._index.restored(restored)
 
     def collect(self, events_max: int) -> int:
         """Delete at most `events_max` compacted events. Returns the number of events examined.
@@ -396,7 +408,7 @@ class Mvcc:
     def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]:
         """Return the remaining events from a position on, up to (not including) revision `end`."""
         for position, data in self._event_log.scan(start, end):
-            self.looked_at += len(data) // BYTES_PER_KEY
+            self.meter.charge(1, len(data))
             yield position, _decode_event(data)
 
     def at(self, key: bytes, revision: int, sub: int = _LAST) -> Version | None:
@@ -411,6 +423,10 @@ class Mvcc:
         return None if tip is None else self._before(tip.place, (revision, sub, _LAST))
 
     # --- inside -------------------------------------------------------------------------------
+
+    def _delete(self, key: bytes, live: Live) -> None:
+        self.meter.charge(WRITE_UNITS, written_bytes=len(live.now.value))
+        self._write(key, live, None)
 
     def _write(self, key: bytes, live: Live | None, now: Version | None) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
@@ -438,7 +454,7 @@ class Mvcc:
         else:
             records.set(LIVE + key, encode(Live(now, new_tip)))
             if live is None:
-                self._index.added(LIVE + key)
+                self._index.added((LIVE + key,))
             if dead is not None:
                 records.remove(DEAD + key)
         self._attach(
@@ -463,13 +479,17 @@ class Mvcc:
     def _event(self, place: Position | Place) -> Event:
         data = self._event_log.get(place[0], place[1])
         assert data is not None, f"the event at {place} is not compacted"
-        self.looked_at += len(data) // BYTES_PER_KEY
+        self.meter.charge(2, len(data))  # a lookup, which costs more than a scan's next step
         return _decode_event(data)
 
-    def _scan(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Read the records between two record keys. Large ones count as additional work."""
-        for record in self._records.scan(low, high):
-            self.looked_at += len(record[1]) // BYTES_PER_KEY
+    def _scan(
+        self, low: bytes, high: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Read the records between two record keys."""
+        charge = self.meter.charge
+        charge(SEEK_UNITS)
+        for record in self._records.scan(low, high, reverse=reverse):
+            charge(1, len(record[1]))
             yield record
 
     def _seen(self, live: Live, moment: Place) -> Version | None:
@@ -481,7 +501,6 @@ class Mvcc:
             return None
         event = self._event(place)
         while True:
-            self.looked_at += 1
             if event.jump is not None and event.jump > moment:
                 event = self._event(event.jump)
             elif event.earlier is not None and event.earlier > moment:
@@ -491,7 +510,6 @@ class Mvcc:
 
     def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read the newest version of one key, which needs no sorting and no limit."""
-        self.looked_at += 1
         live = self.live(request.key)
         if live is None or request.count_only:
             return RangeResponse((), count=int(live is not None))
@@ -504,64 +522,57 @@ class Mvcc:
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
-        fetch_max = _fetch_max(request)
         if 0 < request.revision <= self.head.revision - (not self._sub):
-            return self._fetch_past(request, fetch_max)
+            return self._fetch_past(request)
         if not request.range_end:
-            self.looked_at += 1
             live = self.live(request.key)
             kvs = [] if live is None else [shown(request.key, live.now)]
             return [kv for kv in kvs if not _is_pruned(kv, request)], len(kvs)
         low, high = bounds(LIVE, request.key, request.range_end)
-        found = (shown(key[1:], _decode_live(data).now) for key, data in self._scan(low, high))
-        kept, count = _gather(islice(found, fetch_max), request)
-        self.looked_at += count
-        return kept, count if fetch_max is None else self._count(low, high)
+        records = self._scan(low, high, reverse=_is_reversed(request))
+        found = (shown(key[1:], _decode_live(data).now) for key, data in records)
+        kept, count, is_all = _gather(found, request)
+        return kept, count if is_all else self._count(low, high)
 
     def _count(self, low: bytes, high: bytes) -> int:
         """Count the keys between two record keys."""
-        count = sum(1 for _ in islice(self._scan(low, high), COUNTED_MAX + 1))
-        self.looked_at += min(count, COUNTED_MAX)
+        count = len(list(islice(self._records.keys(low, high), COUNTED_MAX + 1)))
+        self.meter.charge(SEEK_UNITS + count // COUNTED_PER_UNIT)
         return count if count <= COUNTED_MAX else self._index.count(low, high)
 
-    def _fetch_past(
-        self, request: RangeRequest, fetch_max: int | None
-    ) -> tuple[list[KeyValue] | None, int]:
-        moment = (request.revision, _LAST, _LAST)
-        seen = merge(
-            self._past(LIVE, request, moment), self._past(DEAD, request, moment), key=_key_of
-        )
-        kvs, count = _gather(islice(seen, fetch_max), request)
-        if fetch_max is None or count < fetch_max:
+    def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
+        seen = self._past(request)
+        kvs, count, is_all = _gather(seen, request)
+        if is_all:
             return kvs, count
-        if not request.range_end or self.head.revision - request.revision > COUNTED_MAX:
+        low, high = bounds(LIVE, request.key, request.range_end)
+        now = self._count(low, high)
+        if now <= self.head.revision - request.revision:  # fewer keys than later changes
             return kvs, count + sum(1 for _ in seen)
-        return kvs, self._count_past(request)
+        return kvs, now + self._removed_since(request.revision, low, high)
 
-    def _past(self, kind: bytes, request: RangeRequest, moment: Place) -> Iterator[KeyValue]:
-        """The keys that existed at a moment, among those that exist now or among those deleted."""
-        for key, data in self._scan(*bounds(kind, request.key, request.range_end)):
-            self.looked_at += 1
+    def _past(self, request: RangeRequest) -> Iterator[KeyValue]:
+        """The keys that existed at the request's revision, whether or not they still exist."""
+        moment, reverse = (request.revision, _LAST, _LAST), _is_reversed(request)
+
+        def of(kind: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+            records = self._scan(*bounds(kind, request.key, request.range_end), reverse=reverse)
+            return ((key[1:], kind, data) for key, data in records)
+
+        for key, kind, data in merge(of(LIVE), of(DEAD), reverse=reverse):
             if kind == LIVE:
                 version = self._seen(_decode_live(data), moment)
             else:
                 version = self._before(_decode_dead(data).place, moment)
             if version is not None:
-                yield shown(key[1:], version)
+                yield shown(key, version)
 
-    def _count_past(self, request: RangeRequest) -> int:
-        """Count the keys at an old revision: the current number, corrected by later changes."""
-        low, high = bounds(LIVE, request.key, request.range_end)
-        count = self._count(low, high)
-        changed: set[bytes] = set()
-        for _, event in self.events((request.revision + 1, 0), self.head.revision + 2):
-            self.looked_at += 1
-            if event.key not in changed and low <= LIVE + event.key < high:
-                changed.add(event.key)
-                exists = self._records.get(LIVE + event.key) is not None
-                count += (event.previous is not None) - exists
-        return count
-
-
-def _key_of(kv: KeyValue) -> bytes:
-    return kv.key
+    def _removed_since(self, revision: int, low: bytes, high: bytes) -> int:
+        """How many more keys were between two record keys at an old revision than now."""
+        existed: dict[bytes, bool] = {}
+        exists: dict[bytes, bool] = {}
+        for _, event in self.events((revision + 1, 0), self.head.revision + 2):
+            if low <= LIVE + event.key < high:
+                existed.setdefault(event.key, event.previous is not None)
+                exists[event.key] = not event.deleted
+        return sum(existed.values()) - sum(exists.values())

@@ -48,6 +48,10 @@ class Reading(Protocol):
         """
         ...
 
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """Like `scan`, but without reading the values."""
+        ...
+
 
 class Records(Reading, Protocol):
     """The records of a state. Only one batch writes at a time."""
@@ -226,6 +230,11 @@ class MemoryRecords:
         keys = self._map.irange(low, high, inclusive=(True, False), reverse=reverse)
         return ((key, self._map[key]) for key in keys)
 
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """See Reading."""
+        found: Iterator[bytes] = self._map.irange(low, high, inclusive=(True, False))
+        return found
+
     def set(self, key: bytes, value: bytes) -> None:
         """See Records."""
         checked(key, value)
@@ -311,6 +320,11 @@ class Section:
         skip = len(self._prefix)
         for key, value in self._records.scan(self._prefix + low, end, reverse=reverse):
             yield key[skip:], value
+
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """See Reading."""
+        skip = len(self._prefix)
+        return (key[skip:] for key in self._records.keys(self._prefix + low, self._prefix + high))
 
     def set(self, key: bytes, value: bytes) -> None:
         """See Records. The prefix uses up some of the maximum length of a key."""

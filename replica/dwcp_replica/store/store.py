@@ -18,7 +18,7 @@ The whole state is in `Records`. The first byte of a key is the kind of record:
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from typing import Final, assert_never
@@ -55,10 +55,12 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.query import Read
 from dwcp.wire.records import EpochRecord
+from dwcp_replica.store import failures
 from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import Embedded, Moment, StateMachine
 from dwcp_replica.store.member_operations import MemberOperations
+from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import MemoryRecords, StateRecords, Target
 from dwcp_replica.store.refusals import (
@@ -147,6 +149,8 @@ class Store:
         self.stamp_ms = 0
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
+        self._spent: Counter[bytes] = Counter()
+        """The work that each client has done in the current entry."""
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.held: StateRecords = MemoryRecords() if records is None else records
@@ -197,6 +201,7 @@ class Store:
         assert not self.in_entry, f"entry {index} before the last one was executed to its end"
         self.applied_index = index
         self.in_entry = True
+        self._spent.clear()
         before_ms, self.stamp_ms = self.stamp_ms, max(self.stamp_ms, batch.stamp_ms)
         self._keys.advance(before_ms, self.stamp_ms)
         self._sessions.collect(self.stamp_ms)
@@ -404,7 +409,10 @@ class Store:
         return outcome
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
-        results = encode_results(self._run_all(body.operations, client))
+        meter, limits = self._keys.meter, self._limits
+        began, is_small = meter.used, self._spent[client] > limits.entry_budget
+        results = encode_results(self._run_all(body.operations, client, is_small=is_small))
+        self._spent[client] += meter.used - began
         outcome = self._outcome(client, body, request, results)
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
@@ -414,42 +422,48 @@ class Store:
             self._sessions.record(fresh, body, reply, self.stamp_ms)
         return outcome
 
-    def _run_all(self, operations: Sequence[Operation], client: bytes) -> tuple[Result, ...]:
+    def _run_all(
+        self, operations: Sequence[Operation], client: bytes, *, is_small: bool = False
+    ) -> tuple[Result, ...]:
         """Execute the operations of one request, until its shared budget is used up.
 
         Unrelated callers share a request. Each operation therefore gets its own full budget, or is
-        deferred: its result never depends on how much the others have used.
+        deferred: its result never depends on how much the others have used. With `is_small`, only
+        cheap operations are executed.
         """
-        limits = self._limits
+        limits, meter = self._limits, self._keys.meter
         results: list[Result] = []
         size_bytes = 0
-        work_max = self._keys.keys.looked_at + limits.envelope_keys
+        used_max = meter.used + (limits.small_budget if is_small else limits.envelope_budget)
         while len(results) < len(operations):
-            operation = operations[len(results)]
-            is_spent = size_bytes > limits.shared_bytes or self._keys.keys.looked_at > work_max
+            operation, left = operations[len(results)], used_max - meter.used
+            is_spent = size_bytes > limits.shared_bytes or left < 0
             if is_spent and type(operation) is not CloseSession:
                 results.append(_DEFERRED)
                 continue
             if type(operation) is PutRequest:
-                done = self._keys.put_run(operations, len(results), client)
+                done = self._keys.put_run(operations, len(results), client, left)
                 results += repeat(_PUT, done)
                 if done:
                     continue
-            result, used_bytes = self._run_one(operation, client, limits.answer_bytes)
+            result, used_bytes = self._run_one(operation, client, left if is_small else None)
             size_bytes += used_bytes
-            results.append(result)
+            results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
         return tuple(results)
 
-    def _run_one(self, operation: Operation, client: bytes, left_bytes: int) -> tuple[Result, int]:
-        """Execute one operation.
+    def _run_one(
+        self, operation: Operation, client: bytes, budget: int | None
+    ) -> tuple[Result, int]:
+        """Execute one operation, with the usual budget if `budget` is None.
 
         Returns its result, and the result's size within the envelope's answer.
         """
+        answer_bytes = self._limits.answer_bytes
         if type(operation) is RangeRequest or type(operation) is TxnRequest:  # the usual ones first
-            return self._keys.execute(operation, left_bytes, client)
+            return self._keys.execute(operation, answer_bytes, client, budget)
         match operation:
             case Command(payload):
-                return self._command(payload, client, left_bytes)
+                return self._command(payload, client)
             case CloseSession():
                 return SessionClosed(), 0
             case ModeSetRequest():
@@ -458,16 +472,17 @@ class Store:
             case OpenSession() | NetworkReport() | FrontierVote():
                 raise AssertionError(f"a {type(operation).__name__} in a session was not refused")
             case _:
-                return self._keys.execute(operation, left_bytes, client)
+                return self._keys.execute(operation, answer_bytes, client, budget)
 
-    def _command(self, payload: bytes, client: bytes, left_bytes: int) -> tuple[Result, int]:
+    def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine is None:
             return _NO_MACHINE, 0
         moment = Moment(self.applied_index, self.stamp_ms, client)
         answer = self._machine.apply(payload, moment)
         if isinstance(answer, Failure):
             return answer, 0
-        if len(answer) > left_bytes:
+        self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))
+        if len(answer) > self._limits.answer_bytes:
             return executed_too_large(len(answer)), 0
         return CommandResult(answer), len(answer)
 

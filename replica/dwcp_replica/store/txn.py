@@ -36,8 +36,8 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import FROM_KEY, Version
+from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.mvcc import Mvcc, stored_bytes
-from dwcp_replica.store.undo import UndoRecords
 
 _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "EQUAL": eq,
@@ -51,8 +51,11 @@ _ABSENT: Final = Version(create_revision=0, mod_revision=0, version=0, value=b""
 # --- checks of the request ------------------------------------------------------------------------
 
 
-def check(operation: Operation) -> Failure | None:
-    """Check whether an operation is valid, independently of the state. Returns None if it is."""
+def check(operation: Operation, meter: Meter | None = None) -> Failure | None:
+    """Check whether an operation is valid, independently of the state. Returns None if it is.
+
+    Raises OverBudgetError.
+    """
     if type(operation) is PutRequest:
         return _check_put(operation)
     if type(operation) is RangeRequest or type(operation) is DeleteRangeRequest:
@@ -61,7 +64,8 @@ def check(operation: Operation) -> Failure | None:
         return None
     if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
         return failure
-    is_valid = _writes_once(operation.success) and _writes_once(operation.failure)
+    meter = meter or Meter()
+    is_valid = _writes_once(operation.success, meter) and _writes_once(operation.failure, meter)
     return None if is_valid else failures.DUPLICATE_KEY
 
 
@@ -101,7 +105,8 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
 class _Touched:
     """The keys that a branch writes, and the intervals that it deletes."""
 
-    def __init__(self) -> None:
+    def __init__(self, meter: Meter) -> None:
+        self._meter = meter
         self.puts: set[bytes] = set()
         self.deletes: list[tuple[bytes, bytes]] = []
 
@@ -110,6 +115,7 @@ class _Touched:
 
         As in etcd, open-ended deletions are not considered.
         """
+        self._meter.charge(1 + (len(keys) + len(self.deletes) if keys else 0) // 4)
         if not keys.isdisjoint(self.puts):
             return False
         self.puts |= keys
@@ -121,25 +127,25 @@ class _Touched:
         )
 
 
-def _writes_once(branch: tuple[TxnOperation, ...]) -> bool:
+def _writes_once(branch: tuple[TxnOperation, ...], meter: Meter) -> bool:
     is_simple = not branch or (len(branch) == 1 and type(branch[0]) is not TxnRequest)
-    return is_simple or _touched(branch) is not None
+    return is_simple or _touched(branch, meter) is not None
 
 
-def _touched(branch: tuple[TxnOperation, ...]) -> _Touched | None:
+def _touched(branch: tuple[TxnOperation, ...], meter: Meter) -> _Touched | None:
     """The changes of a branch, or None if it writes a key twice or both writes and deletes it.
 
     Only one branch of a nested transaction is executed, so both may write the same key. As in etcd,
     one case is not detected: a put in a nested transaction and a deletion in a later one.
     """
-    found = _Touched()
+    found = _Touched(meter)
     for operation in branch:
         if isinstance(operation, DeleteRangeRequest):
             found.deletes.append(_interval(operation))
     for operation in branch:
         if not isinstance(operation, TxnRequest):
             continue
-        inner = [_touched(operation.success), _touched(operation.failure)]
+        inner = [_touched(operation.success, meter), _touched(operation.failure, meter)]
         puts: set[bytes] = set()
         for side in inner:
             if side is None:
@@ -177,58 +183,21 @@ class _Taken(msgspec.Struct, frozen=True):
 
 
 class Transactions:
-    """Executes transactions.
+    """Executes transactions."""
 
-    The steps of one transaction may examine `keys_max` keys. Its most expensive step is not
-    counted, so that whatever can be sent alone can also be part of a transaction.
-    """
-
-    def __init__(self, keys: Mvcc, records: UndoRecords, keys_max: int) -> None:
+    def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
-        self._records = records
-        self._keys_max = keys_max
         self._left_bytes = 0
-        self._work_start = self._step_start = self._step_max = 0
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
-        """Execute a checked transaction completely, or change nothing."""
-        self._work_start = self._step_start = self._keys.looked_at
-        self._step_max = 0
+        """Execute a checked transaction. After a Failure, the caller must undo its changes."""
         taken = self._choose(request)
-        operations = list(taken.flat())
-        if (failure := self._check(operations)) is not None:
-            return failure
         self._left_bytes = answer_bytes_max
-        if set(map(type, operations)) <= {RangeRequest}:
-            return self._run(taken)
-        before = msgspec.structs.replace(self._keys.head)
-        self._records.mark()
-        result = self._run(taken)
-        if isinstance(result, Failure):
-            self._records.undo()
-            before.full = self._keys.head.full
-            self._keys.head = before
-            self._keys.forget_revision()
-        else:
-            self._records.keep()
-        return result
-
-    def _end_step(self) -> Failure | None:
-        """Count a step's work. Returns a failure once the transaction has done too much."""
-        looked_at = self._keys.looked_at
-        if looked_at == self._work_start:
-            return None
-        self._step_max = max(self._step_max, looked_at - self._step_start)
-        self._step_start = looked_at
-        if looked_at - self._work_start - self._step_max > self._keys_max:
-            return failures.too_expensive(self._keys_max)
-        return None
+        return self._check(list(taken.flat())) or self._run(taken)
 
     def _check(
         self, operations: list[PutRequest | RangeRequest | DeleteRangeRequest]
     ) -> Failure | None:
-        if (failure := self._end_step()) is not None:
-            return failure  # the comparisons were cut short
         for put in operations:
             if type(put) is PutRequest and (failure := self._keys.check_put(put)):
                 return failure
@@ -250,8 +219,6 @@ class Transactions:
         return _Taken(succeeded, tuple(steps))
 
     def _holds(self, comparison: Compare) -> bool:
-        if self._end_step() is not None:
-            return False
         versions = self._keys.newest(comparison.key, comparison.range_end)
         found = [_compare(comparison, version) for version in versions]
         if not found:
@@ -268,6 +235,7 @@ class Transactions:
         return TxnResponse(taken.succeeded, tuple(results))
 
     def _run_one(self, operation: TxnOperation) -> TxnResult | Failure:
+        self._keys.meter.charge(1)
         result: TxnResult | Failure
         if isinstance(operation, PutRequest):
             result = self._keys.put(operation, self._left_bytes)
@@ -277,7 +245,7 @@ class Transactions:
             assert isinstance(operation, DeleteRangeRequest), "nested branches are chosen"
             result = self._keys.delete_range(operation, self._left_bytes)
         self._left_bytes -= answer_bytes(result)
-        return self._end_step() or result
+        return result
 
 
 def answer_bytes(result: object) -> int:

@@ -1,4 +1,4 @@
-"""Records that can undo changes, so that a transaction is executed completely or not at all."""
+"""Records that can undo changes, so that an operation is executed completely or not at all."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from dwcp_replica.store.records import Records
 
 
 class UndoRecords:
-    """Records that remember old values between `mark` and the next `keep` or `undo`."""
+    """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest."""
 
     def __init__(self, records: Records) -> None:
         self.records = records
-        self._before: dict[bytes, bytes | None] | None = None
+        self._before: list[tuple[bytes, bytes | None]] = []
+        self._marks: list[int] = []
         self.get = records.get
+        self.keys = records.keys
+        self.digest = records.digest
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
@@ -28,37 +31,40 @@ class UndoRecords:
 
     def set(self, key: bytes, value: bytes) -> None:
         """See Records."""
-        if self._before is not None and key not in self._before:
-            self._before[key] = self.get(key)
+        if self._marks:
+            self._before.append((key, self.get(key)))
         self.records.set(key, value)
 
     def update(self, changes: Mapping[bytes, bytes]) -> None:
         """See Records."""
-        assert self._before is None, "within a mark records are written one by one"
+        if self._marks:
+            self._before += zip(changes, map(self.get, changes), strict=True)
         self.records.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
-        if self._before is not None and key not in self._before:
-            self._before[key] = self.get(key)
+        if self._marks:
+            self._before.append((key, self.get(key)))
         self.records.remove(key)
 
     def mark(self) -> None:
         """Start to remember old values."""
-        assert self._before is None, "marks do not nest"
-        self._before = {}
+        self._marks.append(len(self._before))
 
     def keep(self) -> None:
-        """Keep the changes since `mark`."""
-        assert self._before is not None, "nothing was marked"
-        self._before = None
+        """Keep the changes since the last `mark`. An outer mark can still undo them."""
+        self._marks.pop()
+        if not self._marks:
+            self._before.clear()
 
-    def undo(self) -> None:
-        """Undo the changes since `mark`."""
-        assert self._before is not None, "nothing was marked"
-        before, self._before = self._before, None
-        for key, value in before.items():
+    def undo(self) -> dict[bytes, bytes | None]:
+        """Undo the changes since the last `mark`. Returns the restored records."""
+        start = self._marks.pop()
+        restored = dict(reversed(self._before[start:]))  # the oldest value of each key wins
+        del self._before[start:]
+        for key, value in restored.items():
             if value is None:
                 self.records.remove(key)
             else:
                 self.records.set(key, value)
+        return restored

@@ -6,11 +6,12 @@ returns a prefix of them.
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
-from dwcp.wire.operations import KeyValue
+from dwcp.wire.operations import MAX_KEY_BYTES, KeyValue
 from dwcp.wire.watch import LAST, Place, Pull, WatchEvent
-from dwcp_replica.store.layout import FROM_KEY, Event, shown
+from dwcp_replica.store.layout import FROM_KEY, Event, clamped, shown
+from dwcp_replica.store.meter import UNLIMITED
 from dwcp_replica.store.mvcc import Mvcc, stored_bytes
 
 
@@ -34,6 +35,16 @@ def is_news(pull: Pull, seen: PulledEvents) -> bool:
     return seen.upto > pull.after and min(pull.after[1], seen.upto[1]) < LAST
 
 
+def trimmed(pull: Pull) -> Pull:
+    """The same pull without what makes it expensive to keep: long bounds and repeated filters."""
+    if max(len(pull.key), len(pull.range_end)) <= MAX_KEY_BYTES and len(pull.filters) <= 1:
+        return pull
+    filters = tuple(sorted(set(pull.filters)))
+    return structs.replace(
+        pull, key=clamped(pull.key), range_end=clamped(pull.range_end), filters=filters
+    )
+
+
 def covers(pull: Pull, key: bytes) -> bool:
     """True if the pull includes this key."""
     if not pull.range_end:
@@ -42,9 +53,15 @@ def covers(pull: Pull, key: bytes) -> bool:
 
 
 def read_page(
-    keys: Mvcc, pull: Pull, *, bytes_max: int, events_max: int, quiet: Place = (0, 0)
+    keys: Mvcc,
+    pull: Pull,
+    *,
+    bytes_max: int,
+    events_max: int,
+    quiet: Place = (0, 0),
+    budget: int = UNLIMITED,
 ) -> PulledEvents:
-    """Find the events for a pull. Examines at most `events_max` events.
+    """Find the events for a pull. Stops after `events_max` events, or `budget` (meter.py).
 
     There may be more matching events after `upto`, which can be in the middle of a revision. The
     caller knows that no event up to `quiet` matches.
@@ -56,13 +73,14 @@ def read_page(
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
     found: list[WatchEvent] = []
     size_bytes = 0
+    used_max = keys.meter.used + budget
     events = keys.events(start, keys.head.revision + 1)
-    for looked_at, (place, event) in enumerate(events, start=1):
+    for count, (place, event) in enumerate(events, start=1):
         if covers(pull, event.key) and (shown_ := _show(keys, pull, place, event)) is not None:
             found.append(shown_)
             size_bytes += stored_bytes(shown_.kv)
             size_bytes += 0 if shown_.prev_kv is None else stored_bytes(shown_.prev_kv)
-        if size_bytes >= bytes_max or looked_at >= events_max:
+        if size_bytes >= bytes_max or count >= events_max or keys.meter.used >= used_max:
             return PulledEvents(upto=place, events=tuple(found))
     return PulledEvents(upto=max(pull.after, (keys.head.revision, LAST)), events=tuple(found))
 

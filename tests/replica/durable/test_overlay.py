@@ -25,9 +25,9 @@ def test_the_order_is_that_of_the_keys_whenever_it_is_asked_for(
                 del held[key]
         else:
             low, high = sorted((one, other))
-            within = sorted(key for key in held if low <= key < high)
+            within = sorted(key for key in held if low <= key < high and held[key])
             assert list(overlay.keys(low, high, reverse=False)) == within
             assert list(overlay.keys(low, None, reverse=True)) == sorted(
-                (key for key in held if key >= low), reverse=True
+                (key for key in held if key >= low and held[key]), reverse=True
             )
     assert overlay.values == held

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -22,18 +23,22 @@ from dwcp.wire.operations import (
     OpenSession,
     Operation,
     PutRequest,
+    PutResponse,
     RangeRequest,
     RangeResponse,
     TxnRequest,
     TxnResponse,
 )
+from dwcp.wire.watch import LAST, Pull
+from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures, mvcc
 from dwcp_replica.store.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store, StoreLimits
 from dwcp_replica.store.txn import check
+from dwcp_replica.store.watch_events import read_page, trimmed
 from replica.core.conversation import Conversation
-from replica.store.driver import Driver, results_of
+from replica.store.driver import ALICE, BOB, Driver, results_of
 from replica.store.driver import envelope as signed
 
 KEYS = 20_000
@@ -65,7 +70,7 @@ def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
     ran = [result for result in results if isinstance(result, RangeResponse)]
     refused = [result for result in results if result == Deferred()]
     assert {result.count for result in ran} == {KEYS // 2 - 1}
-    assert len(ran) * KEYS <= StoreLimits().envelope_keys + 2 * KEYS
+    assert (len(ran) - 1) * KEYS // 2 <= StoreLimits().envelope_budget  # half of the keys are newer
     assert len(ran) + len(refused) == READS
 
 
@@ -92,7 +97,7 @@ def test_a_transaction_cannot_examine_the_store_again_and_again(
     compares: bool, value: bytes
 ) -> None:
     """Large values cost more, so 10 passes over 100 keys exceed the limit only with them."""
-    store = filled(100, value, KeyLimits(transaction_keys=1500))
+    store = filled(100, value, KeyLimits(operation_budget=1500))
     marker = PutRequest(b"marker")
 
     def passes(count: int) -> object:
@@ -104,15 +109,15 @@ def test_a_transaction_cannot_examine_the_store_again_and_again(
             request = TxnRequest(success=(marker, *(nothing,) * count))
         return store.execute(request, ANSWER_BYTES)[0]
 
-    revision, looked_at = store.revision, store.keys.looked_at
-    assert passes(100) == failures.too_expensive(1500)
-    assert store.keys.looked_at - looked_at <= 1500 + 2 * 300
+    revision, used = store.revision, store.meter.used
+    assert passes(100) == failures.OVER_BUDGET
+    assert store.meter.used - used <= 1500 + 10
     assert (store.revision, store.keys.live(b"marker")) == (revision, None)
     assert isinstance(passes(10), Failure if value else TxnResponse)
 
 
-def test_one_step_of_a_transaction_may_examine_any_number_of_keys() -> None:
-    store = filled(100, limits=KeyLimits(transaction_keys=10))
+def test_a_transaction_may_delete_any_number_of_keys() -> None:
+    store = filled(100, limits=KeyLimits(operation_budget=50))
     request = TxnRequest(success=(DeleteRangeRequest(b"0", b"1"), PutRequest(b"marker")))
     assert isinstance(store.execute(request, ANSWER_BYTES)[0], TxnResponse)
 
@@ -125,10 +130,6 @@ def test_duplicate_keys_are_found_without_comparing_all_pairs() -> None:
             nonlocal comparisons
             comparisons += 1
             return super().__lt__(other)
-
-    def nested(operations: list[PutRequest] | list[DeleteRangeRequest]) -> TxnRequest:
-        groups = (tuple(operations[at : at + 40]) for at in range(0, len(operations), 40))
-        return TxnRequest(success=tuple(TxnRequest(success=group) for group in groups))
 
     deletes = nested([DeleteRangeRequest(b"a%d" % number) for number in range(1000)])
     puts = nested([PutRequest(Key(b"b%d" % number)) for number in range(1000)])
@@ -166,3 +167,143 @@ def test_a_read_never_holds_its_whole_range_in_memory(
     else:
         assert isinstance(result, RangeResponse)
         assert ([int(kv.key) for kv in result.kvs], result.count) == (keys, 399)
+
+
+SMALL = KeyLimits(operation_budget=1000)
+EVERYTHING = (b"\0", b"\0")
+
+
+def nested(operations: list[Any]) -> TxnRequest:
+    groups = (tuple(operations[at : at + 40]) for at in range(0, len(operations), 40))
+    return TxnRequest(success=tuple(TxnRequest(success=group) for group in groups))
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        RangeRequest(*EVERYTHING, min_mod_revision=2**40),
+        RangeRequest(*EVERYTHING, limit=1, sort_order="ASCEND", sort_target="MOD"),
+        RangeRequest(b"a", b"b", revision=1),
+        TxnRequest(compare=(Compare(b"0", result="GREATER", range_end=b"9"),)),
+        nested([PutRequest(b"new%d" % number) for number in range(100)]),
+        TxnRequest(success=(PutRequest(b"new"), PutRequest(b"large", ignore_value=True))),
+    ],
+    ids=["filter", "sort", "deleted", "compare", "writes", "bytes"],
+)
+def test_an_operation_over_its_budget_is_refused_and_changes_nothing(operation: Any) -> None:
+    records = MemoryRecords()
+    store = KeyStore(records)
+    for number in range(1100):
+        store.execute(PutRequest(b"%04d" % number), ANSWER_BYTES)
+        store.execute(PutRequest(b"a%04d" % number), ANSWER_BYTES)
+    store.execute(DeleteRangeRequest(b"a", b"b"), ANSWER_BYTES)
+    store.execute(PutRequest(b"large", bytes(300_000)), ANSWER_BYTES)
+    store.save()
+    before, limited = records.digest(), KeyStore(records, SMALL)
+    assert limited.execute(operation, ANSWER_BYTES)[0] == failures.OVER_BUDGET
+    limited.save()
+    assert records.digest() == before
+    assert not isinstance(store.execute(operation, ANSWER_BYTES)[0], Failure)
+
+
+@pytest.mark.parametrize("order", ["NONE", "ASCEND", "DESCEND"])
+def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any) -> None:
+    """Also at an old revision, after many other keys were deleted and many more were written."""
+    store = filled(9000, limits=KeyLimits(operation_budget=4000))
+    store.execute(DeleteRangeRequest(b"3000", b"5100"), ANSWER_BYTES)
+    began = store.revision
+    for _ in range(2100):
+        store.execute(PutRequest(b"other"), ANSWER_BYTES)
+    for revision in (0, began):
+        page = RangeRequest(b"0", b"9", limit=500, revision=revision, sort_order=order)
+        result = store.execute(page, ANSWER_BYTES)[0]
+        filtered = msgspec.structs.replace(page, min_mod_revision=1)
+        assert store.execute(filtered, ANSWER_BYTES)[0] == result
+        assert isinstance(result, RangeResponse)
+        assert (len(result.kvs), result.count) == (500, 6900)
+        assert result.kvs[0].key == (b"8999" if order == "DESCEND" else b"0000")
+
+
+def test_the_cost_does_not_depend_on_what_a_member_holds_in_memory(tmp_path: Path) -> None:
+    """One member has committed its state and built its index. The other has done neither."""
+    on_disk = LmdbRecords(tmp_path)
+    stores = KeyStore(on_disk), KeyStore(MemoryRecords())
+    count = RangeRequest(*EVERYTHING, count_only=True)
+    for store in stores:
+        store.put_run([PutRequest(b"%04d" % number) for number in range(3000)], 0, b"")
+    on_disk.commit()
+    stores[0].execute(count, ANSWER_BYTES)
+    costs = []
+    for store in stores:
+        before = store.meter.used
+        for operation in (DeleteRangeRequest(b"0", b"05"), count, RangeRequest(b"0", b"06")):
+            store.execute(operation, ANSWER_BYTES)
+        costs.append(store.meter.used - before)
+    on_disk.close(sync=False)
+    assert costs[0] == costs[1]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_records_that_were_deleted_since_the_last_commit_are_skipped_at_once(
+    tmp_path: Path, reverse: bool
+) -> None:
+    class Counting(dict[bytes, bytes | None]):
+        def __contains__(self, key: object) -> bool:
+            nonlocal lookups
+            lookups += 1
+            return super().__contains__(key)
+
+        def __getitem__(self, key: bytes) -> bytes | None:
+            nonlocal lookups
+            lookups += 1
+            return super().__getitem__(key)
+
+    records, lookups = LmdbRecords(tmp_path), 0
+    records.update({b"%04d" % number: b"v" for number in range(1000)})
+    records.commit()
+    records._held.values = Counting()
+    for number in range(1, 999):
+        records.remove(b"%04d" % number)
+    assert len(list(records.scan(b"0", b"1", reverse=reverse))) == 2
+    lookups = 0
+    for number in range(1, 101):
+        assert list(records.scan(b"%04d" % number, b"0900", reverse=reverse)) == []
+    records.close(sync=False)
+    assert lookups < 1000
+
+
+def test_checking_many_grants_counts() -> None:
+    store = KeyStore(MemoryRecords(), SMALL)
+    grants = tuple(Grant(b"%04d" % number, read=True) for number in range(1024))
+    store.execute(AccessSetRequest(BOB.public_key, Access(grants=grants)), ANSWER_BYTES)
+    unused = TxnRequest(failure=(RangeRequest(b"1023"),) * 100)
+    assert store.execute(unused, ANSWER_BYTES, BOB.public_key)[0] == failures.OVER_BUDGET
+
+
+def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operations() -> None:
+    driver = Driver(StoreLimits(entry_budget=1500))
+    mine, other = driver.open(), driver.open(BOB)
+    driver.one(signed(mine, 1, *(PutRequest(b"%d" % number) for number in range(1000))))
+    scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)
+    operations = (scan, scan, scan, DeleteRangeRequest(*EVERYTHING), PutRequest(b"k"))
+    outcomes = driver.apply(
+        *(signed(mine, 2 + at, one, signer=ALICE) for at, one in enumerate(operations)),
+        signed(other, 1, scan, signer=BOB),
+    )
+    kinds = [type(results_of(outcome)[0]) for outcome in outcomes]
+    assert kinds == [RangeResponse, RangeResponse, Deferred, Deferred, PutResponse, RangeResponse]
+    assert results_of(driver.one(signed(mine, 9, scan))) == (RangeResponse(count=1001),)
+
+
+def test_a_page_of_a_watch_ends_early_if_the_events_it_skips_are_large() -> None:
+    store = KeyStore(MemoryRecords())
+    for _ in range(50):
+        store.execute(PutRequest(b"other", bytes(100_000)), ANSWER_BYTES)
+    pull = Pull(0, b"k", b"", (0, LAST))
+    seen = read_page(store.keys, pull, bytes_max=2**20, events_max=10_000, budget=100)
+    assert seen.upto < (10, 0)
+
+
+def test_a_waiting_pull_is_small() -> None:
+    pull = trimmed(Pull(0, bytes(500_000), b"z" * 500_000, (0, LAST), ("NOPUT",) * 100_000))
+    assert len(msgspec.msgpack.encode(pull)) < 1000

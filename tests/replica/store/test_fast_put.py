@@ -73,6 +73,7 @@ def test_a_run_of_puts_is_as_good_as_single_ones(
             keys.save()
         assert dict(one.scan(b"")) == dict(other.scan(b""))
         assert one.digest() == other.digest()
+        assert single.meter.used == running.meter.used
 
 
 def test_plain_puts_do_run(tmp_path: Path) -> None:

@@ -205,10 +205,10 @@ def test_an_old_version_of_a_busy_key_is_found_in_few_steps() -> None:
     for _ in range(count):
         run(store, PutRequest(b"k", b"v"))
     for revision in (2, 3, 777, count // 2, count):
-        looked_at = store.keys.looked_at
+        used = store.meter.used
         response = run(store, RangeRequest(b"k", revision=revision))
         assert response.kvs[0].mod_revision == revision
-        assert store.keys.looked_at - looked_at < 60
+        assert store.meter.used - used < 120  # two units for each step
 
 
 def failure_of(response: object) -> tuple[int, str]:
@@ -364,12 +364,12 @@ def test_a_page_of_a_large_listing_looks_at_few_keys() -> None:
     run(store, DeleteRangeRequest(b"k00000", b"k00010"))
     run(store, PutRequest(b"k99999"))
     for revision, count in ((0, 4991), (began, 5000), (began - 1000, 4000)):
-        looked_at = store.keys.looked_at
+        used = store.meter.used
         page = run(store, RangeRequest(b"k", b"l", limit=10, revision=revision))
         assert (len(page.kvs), page.more, page.count) == (10, True, count)
         only = run(store, RangeRequest(b"k", b"l", count_only=True, revision=revision))
         assert only.count == count
-        assert store.keys.looked_at - looked_at < 6100
+        assert store.meter.used - used < 6100
     txn = TxnRequest(success=(PutRequest(b"k0"), RangeRequest(b"k", b"l", limit=1)))
     assert run(store, txn).responses[1].count == 4992
     too_large = TxnRequest(success=(PutRequest(b"k1"), RangeRequest(b"k", b"l")))

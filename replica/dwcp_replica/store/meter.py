@@ -1,0 +1,63 @@
+"""Counts the work of operations, so that none of them keeps a member busy for long.
+
+The unit is the work of reading one small key, about 3 µs. All members must refuse the same
+operations. So count only what the log determines: never the time, and never work that a cache
+saves on one member and not on another. Work that cannot be counted this way must be cheap.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+WRITE_UNITS: Final = 16
+"""The cost of writing one key, with its history and the digest."""
+SEEK_UNITS: Final = 6
+"""The cost of finding the start of a range."""
+READ_BYTES_PER_UNIT: Final = 4096
+WRITTEN_BYTES_PER_UNIT: Final = 512
+"""Written bytes cost more, because they are hashed. Answers count as written."""
+UNLIMITED: Final = sys.maxsize
+
+
+class OverBudgetError(Exception):
+    """The operation needs more work than its budget allows. The caller undoes it."""
+
+
+class Meter:
+    """`used` is the work so far. Only its differences matter, so it is not part of the state."""
+
+    def __init__(self) -> None:
+        self.used = 0
+        self._limit = UNLIMITED
+        self._exempts = True
+
+    def start(self, budget: int, *, exempts: bool = True) -> None:
+        """Allow `budget` more units until `stop`. Without `exempts`, `exempt` has no effect."""
+        self._limit, self._exempts = self.used + budget, exempts
+
+    def stop(self) -> None:
+        """Go on counting without a limit."""
+        self._limit = UNLIMITED
+
+    def charge(self, units: int, read_bytes: int = 0, written_bytes: int = 0) -> None:
+        """Count work. Raises OverBudgetError."""
+        self.used += (
+            units + read_bytes // READ_BYTES_PER_UNIT + written_bytes // WRITTEN_BYTES_PER_UNIT
+        )
+        if self.used > self._limit:
+            raise OverBudgetError
+
+    @contextmanager
+    def exempt(self) -> Iterator[None]:
+        """Count this work, but not towards the budget: a client must be able to delete its keys."""
+        if not self._exempts:
+            yield
+            return
+        left, self._limit = self._limit - self.used, UNLIMITED
+        try:
+            yield
+        finally:
+            self._limit = self.used + left
