@@ -8,19 +8,15 @@ and replicas need not agree on it.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from importlib.metadata import EntryPoint, entry_points
-from typing import Any, Final
+from typing import Final
 
 from dwcp.crdt import BadValue, Custom
-from dwcp.crdt.values import Value
 
 GROUP: Final = "dwcp.resolvers"
-STEPS_MAX: Final = 2_000
+STEPS_MAX: Final = 40_000
 EXPRESSION_BYTES_MAX: Final = 4096
-ITEMS_PER_STEP: Final = 1_024
-"""This many items (characters, or values in lists and maps at any depth) cost one more step."""
 
 
 class ResolverError(ValueError):
@@ -47,82 +43,18 @@ def load_resolvers(found: Sequence[EntryPoint] | None = None) -> dict[str, Custo
 def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Custom:
     """A resolver from a CEL expression; more than `steps_max` evaluation steps are a failure.
 
-    A step is one visit of a node of the expression, and one more for each ITEMS_PER_STEP items of
-    its result. The limit is therefore the same on every machine, and stops exponential growth
-    early. Needs the package `cel-python`. Raises ResolverError when it is missing, or for bad
-    syntax.
+    `metered_cel` says what a step is. Needs the package `cel-python`. Raises ResolverError when it
+    is missing, and for an expression that is invalid, too long or nested too deeply.
     """
     try:
-        import celpy
-        from celpy.adapter import CELJSONEncoder, json_to_cel
-        from celpy.celparser import CELParseError
-        from celpy.evaluation import CELEvalError, Evaluator
+        import celpy  # noqa: F401
+
+        from dwcp.documents.metered_cel import Expression
     except ImportError:
         raise ResolverError("CEL resolvers need cel-python: pip install cel-python") from None
     if len(expression.encode()) > EXPRESSION_BYTES_MAX:
         raise ResolverError(f"a CEL expression has at most {EXPRESSION_BYTES_MAX} bytes")
-    environment = celpy.Environment()
     try:
-        tree = environment.compile(expression)
-    except CELParseError as error:
+        return Custom(name, Expression(expression, steps_max).evaluate)
+    except BadValue as error:
         raise ResolverError(f"CEL expression {expression!r}: {error}") from None
-
-    class Bounded(Evaluator):  # type: ignore[misc, valid-type, unused-ignore]
-        """Counts steps, over all nested evaluators of one evaluation."""
-
-        def __init__(self, ast: Any, activation: Any, steps: _Steps) -> None:
-            super().__init__(ast, activation=activation)
-            self.steps = steps
-
-        def visit(self, tree: Any) -> Any:
-            self.steps.take(1)
-            result = super().visit(tree)
-            self.steps.take(self.steps.items(result) // ITEMS_PER_STEP)
-            return result
-
-        def sub_evaluator(self, ast: Any) -> Evaluator:
-            return Bounded(ast, self.activation, self.steps)
-
-    def resolve(values: Sequence[Value]) -> Value:
-        activation = environment.program(tree).new_activation()
-        context = {"values": json_to_cel(list(values))}
-        try:
-            result = Bounded(tree, activation, _Steps(steps_max)).evaluate(context)
-        except _StepsExceeded:
-            raise BadValue(f"the expression needs more than {steps_max} steps") from None
-        except CELEvalError as error:
-            raise BadValue(f"the expression failed: {error}") from None
-        return json.loads(json.dumps(result, cls=CELJSONEncoder))
-
-    return Custom(name, resolve)
-
-
-class _Steps:
-    """The remaining steps of one evaluation. Raises _StepsExceeded."""
-
-    def __init__(self, left: int) -> None:
-        self.left = left
-        self._known: dict[int, tuple[Any, int]] = {}
-
-    def take(self, steps: int) -> None:
-        """Spend steps."""
-        self.left -= steps
-        if self.left < 0:
-            raise _StepsExceeded
-
-    def items(self, value: Any) -> int:
-        """The size of a value. A repeated part counts twice, but is measured once."""
-        if isinstance(value, str | bytes):
-            return len(value)
-        if not isinstance(value, list | dict):
-            return 1
-        known = self._known.get(id(value))
-        if known is None:
-            parts = value if isinstance(value, list) else (*value, *value.values())
-            known = value, 1 + sum(map(self.items, parts))
-            self._known[id(value)] = known  # keep the value, so its id is not reused
-        return known[1]
-
-
-class _StepsExceeded(BaseException):
-    """Not an Exception, so that CEL's error handling does not turn it into an error value."""

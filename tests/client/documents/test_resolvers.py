@@ -83,6 +83,60 @@ class TestCel:
         with pytest.raises(ValueError, match="steps"):
             resolve(cel_resolver("doubles", expression), 1)
 
+    @pytest.mark.parametrize(
+        ("expression", "values"),
+        [
+            ("1", [list(range(40_000))]),
+            ("values.map(v, [" + "1, " * 1000 + "1][0])", list(range(10))),
+            ("size(list(values[0]))", ["a" * 100_000]),
+            ("values[0].matches(values[1])", ["ab" * 15_000, "[ab]*a[ab]{999}" * 6 + "c"]),
+            ("values.exists(v, 'a'.matches(v))", [f"\\pL{{{300 + at}}}" for at in range(30)]),
+            ("values.exists(v, nothing) || true", [list(range(500))] * 30),
+        ],
+        ids=["input", "nodes", "result", "matching", "compiling", "error messages"],
+    )
+    def test_work_between_the_nodes_counts_too(self, expression: str, values: list[Any]) -> None:
+        with pytest.raises(ValueError, match="steps"):
+            resolve(cel_resolver("costly", expression), *values)
+
+    @pytest.mark.parametrize(
+        ("expression", "values"),
+        [
+            ("duration(values[0])", ["a" * 60 + "!"]),
+            ("values.all(v, v)", list(range(60))),
+            ("values.exists(v, v / 0 > 1)", list(range(60))),
+            ("size('%0100000000s' % 'a')", [1]),
+            ("size([1] * 100000000)", [1]),
+            ("values.map(1, 2)", [1]),
+        ],
+    )
+    def test_traps_of_the_library_are_plain_failures(self, expression: str, values: Any) -> None:
+        """Its pattern for durations backtracks, and each error quotes the one before it."""
+        with pytest.raises(ValueError, match="failed") as caught:
+            resolve(cel_resolver("trap", expression), *values)
+        assert len(str(caught.value)) < 300
+
+    def test_the_guarded_functions_work(self) -> None:
+        expression = """[
+            7 * 6 % 5, 1.5 * 2.0, duration('1h30m') == duration('90m'), 'abc'.matches('^a.c$'),
+            timestamp('2020-01-01T00:00:00Z').getFullYear(), [0, 0, 1].exists(v, 1 / v == 1),
+            [0, 0, 1].all(v, 1 / v == 2)
+        ]"""
+        assert resolve(cel_resolver("fine", expression), 1) == [
+            2,
+            3.0,
+            True,
+            True,
+            2020,
+            True,
+            False,
+        ]
+
+    @pytest.mark.parametrize("expression", ["(" * 400 + "1" + ")" * 400, "1" + " + 1" * 1000])
+    def test_deep_nesting_is_refused_whatever_the_stack_allows(self, expression: str) -> None:
+        with pytest.raises(ResolverError, match="nested"):
+            cel_resolver("deep", expression)
+
     def test_failures_are_values_of_one_error(self) -> None:
         for expression in ("values[9]", "values[0] + 'x'", "nothing"):
             with pytest.raises(ValueError, match="failed"):

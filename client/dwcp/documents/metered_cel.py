@@ -1,0 +1,205 @@
+"""Evaluates CEL expressions with `cel-python`, within a number of steps.
+
+A step is one visit of a node of the expression. The input, each node's result and each regular
+expression cost more steps, according to their size. The count depends only on the expression and
+its input, so it is the same on every machine.
+
+The library does not limit its own work. The functions in which one call can take unlimited time or
+memory are replaced here. Importing this module is slow.
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import celpy
+from celpy import celtypes, evaluation
+from celpy.adapter import CELJSONEncoder, json_to_cel
+from celpy.celparser import CELParseError
+from celpy.evaluation import CELEvalError, Evaluator
+
+from dwcp.crdt.values import BadValue, Value
+
+CHARACTERS_PER_STEP: Final = 256
+VALUE_CHARACTERS: Final = 128
+"""Each value inside a list or a map counts like this many characters."""
+INPUT_FACTOR: Final = 4
+"""The input costs more than a result, because it has to be converted."""
+MESSAGE_FACTOR: Final = 8
+"""So does the message of an error, which can quote all values."""
+DEPTH_MAX: Final = 200
+"""The depth of the syntax tree. A pair of brackets adds about ten levels."""
+PATTERN_BYTES_MAX: Final = 1 << 20
+"""The memory of a compiled regular expression."""
+PATTERN_STEPS_MAX: Final = 4096
+"""The cost of trying to compile one that is too large."""
+COMPILED_PER_STEP: Final = 16
+MATCHED_PER_STEP: Final = 1024
+"""Matching takes at most the characters of the text times the instructions of the pattern."""
+TIME_CHARACTERS_MAX: Final = 64
+MESSAGE_CHARACTERS_MAX: Final = 200
+
+_DURATION: Final = re.compile(r"[-+]?(?:[0-9]*+(?:\.[0-9]*+)?[a-z]++)++")
+
+
+class Expression:
+    """A checked expression over `values`. Raises BadValue if it is invalid."""
+
+    def __init__(self, text: str, steps_max: int) -> None:
+        self._steps_max = steps_max
+        self._environment = celpy.Environment()
+        try:
+            self._tree = self._environment.compile(text)
+        except CELParseError as error:
+            raise BadValue(str(error)) from None
+        # Otherwise the caller's stack would decide whether the expression works.
+        level: list[Any] = [self._tree]
+        for _ in range(DEPTH_MAX):
+            level = [child for node in level for child in getattr(node, "children", ())]
+        if level:
+            raise BadValue("it is nested too deeply: use fewer brackets and operators")
+
+    def evaluate(self, values: Sequence[Value]) -> Value:
+        """Return the result as JSON. Raises BadValue for every failure."""
+        steps, given = _Steps(self._steps_max), list(values)
+        functions: dict[str, Any] = {
+            "_*_": partial(_of_numbers, operator.mul),
+            "_%_": partial(_of_numbers, operator.mod),
+            "duration": _duration,
+            "timestamp": _timestamp,
+            "matches": partial(_matches, steps),
+        }
+        try:
+            steps.take_for(given, INPUT_FACTOR)
+            activation = self._environment.program(self._tree, functions).new_activation()
+            result = _Metered(self._tree, activation, steps).evaluate(
+                {"values": json_to_cel(given)}
+            )
+            return json.loads(json.dumps(result, cls=CELJSONEncoder))
+        except _StepsExceeded:
+            raise BadValue(f"the expression needs more than {self._steps_max} steps") from None
+        except Exception as error:  # noqa: BLE001 - the library raises many kinds
+            message = str(error)[:MESSAGE_CHARACTERS_MAX]
+            raise BadValue(f"the expression failed: {message}") from None
+
+
+class _StepsExceeded(BaseException):
+    """Not an Exception, so that CEL's error handling does not turn it into an error value."""
+
+
+class _Steps:
+    """The remaining steps of one evaluation. Raises _StepsExceeded."""
+
+    def __init__(self, left: int) -> None:
+        self._left = left
+        self._last: Any = None
+
+    def take(self, steps: int) -> None:
+        """Spend steps."""
+        self._left -= steps
+        if self._left < 0:
+            raise _StepsExceeded
+
+    def take_for(self, value: Any, factor: int = 1) -> None:
+        """Spend steps for the size of a value, unless a node only passes it on."""
+        if value is self._last:
+            return
+        self._last, size, parts = value, 0, [value]
+        while parts:
+            part = parts.pop()
+            if isinstance(part, CELEvalError):
+                size += MESSAGE_FACTOR * len(repr(part.args))
+            elif isinstance(part, str | bytes):
+                size += len(part)
+            elif isinstance(part, list | dict):
+                inner = part if isinstance(part, list) else [*part, *part.values()]
+                size += VALUE_CHARACTERS * len(inner)
+                parts += inner
+            self.take(factor * (size // CHARACTERS_PER_STEP))
+            size %= CHARACTERS_PER_STEP
+
+    def forget(self) -> None:
+        """Count the next value even if it was the last one."""
+        self._last = None
+
+
+class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
+    """Counts steps, over all nested evaluators of one evaluation."""
+
+    def __init__(self, ast: Any, activation: Any, steps: _Steps) -> None:
+        super().__init__(ast, activation=activation)
+        self._steps = steps
+
+    def _visit_tree(self, tree: Any) -> Any:  # `visit` does not see most nodes
+        self._steps.take(1)
+        self._steps.forget()
+        result = super()._visit_tree(tree)
+        self._steps.take_for(result)
+        return result
+
+    def sub_evaluator(self, ast: Any) -> Evaluator:
+        return _Metered(ast, self.activation, self._steps)
+
+    def build_ss_macro_eval(self, child: Any) -> Callable[[Any], Any]:
+        """For `all` and `exists`: report only the first error.
+
+        The library would quote each error in the next one, which doubles its length every time.
+        """
+        condition = super().build_ss_macro_eval(child)
+        neutral, has_failed = celtypes.BoolType(child.children[1] == "all"), False
+
+        def checked(value: Any) -> Any:
+            nonlocal has_failed
+            result = condition(value)
+            if isinstance(result, celtypes.BoolType):
+                return result
+            if has_failed:
+                return neutral
+            has_failed = True
+            return result if isinstance(result, CELEvalError) else CELEvalError("not a boolean")
+
+        return checked
+
+
+def _of_numbers(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
+    """CEL has `*` and `%` only for numbers. Python would repeat or format a string."""
+    if isinstance(left, str | bytes | list) or isinstance(right, str | bytes | list):
+        raise TypeError("no such overload")
+    return function(left, right)
+
+
+def _duration(value: Any) -> Any:
+    """The library's own pattern takes exponential time to refuse a text."""
+    if isinstance(value, str) and not _DURATION.fullmatch(_short(value)):
+        raise ValueError("not a duration")
+    return celtypes.DurationType(value)
+
+
+def _timestamp(value: Any) -> Any:
+    return celtypes.TimestampType(_short(value) if isinstance(value, str) else value)
+
+
+def _short(text: str) -> str:
+    if len(text) > TIME_CHARACTERS_MAX:
+        raise ValueError("too long for a time")
+    return text
+
+
+def _matches(steps: _Steps, text: str, pattern: str) -> Any:
+    re2 = vars(evaluation)["re2"]
+    options = re2.Options()
+    options.max_mem, options.log_errors, options.never_capture = PATTERN_BYTES_MAX, False, True
+    steps.take(2 * len(pattern))
+    try:
+        compiled = re2.compile(pattern, options)
+    except re2.error:
+        steps.take(PATTERN_STEPS_MAX)
+        return CELEvalError("the regular expression is invalid or too large")
+    size = compiled.programsize
+    steps.take(size // COMPILED_PER_STEP + size * len(text.encode()) // MATCHED_PER_STEP)
+    return celtypes.BoolType(compiled.search(text) is not None)
