@@ -11,12 +11,14 @@ document's total order, which is the same on every replica.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
 from dwcp.crdt.document import Document
-from dwcp.crdt.merge3 import merge3
+from dwcp.crdt.merge3 import MERGE_STEPS_MAX, merge3
+from dwcp.crdt.meter import Meter
 from dwcp.crdt.objects import MapObject, Object, Register
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import Value, check_value, plain
@@ -36,6 +38,8 @@ FALLBACK_ERRORS: Final = (
 
 The conflict then shows the last write, and the failure is counted.
 """
+BASE_VALUES_MAX: Final = 1024
+"""A conflict of more values has no base. Finding it takes memory for each pair of values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,10 +112,10 @@ class ThreeWayMerge:
     name: str = "ThreeWayMerge"
 
     def resolve(self, conflict: Conflict) -> Value:
-        """Merge the candidates one after another, in order."""
-        merged = conflict.candidates[0].value
+        """Merge the candidates one after another, in order. Raises OverBudget."""
+        merged, meter = conflict.candidates[0].value, Meter(MERGE_STEPS_MAX)
         for candidate in conflict.candidates[1:]:
-            merged = merge3(conflict.base, merged, candidate.value)
+            merged = merge3(conflict.base, merged, candidate.value, meter)
         return merged
 
 
@@ -197,9 +201,10 @@ class Strategies:
 
 def conflicts(document: Document) -> Iterator[Conflict]:
     """Find all registers with concurrent values, sorted by path."""
+    writes = _Writes(document)
     for path, found in _objects((), document.state.root):
         if isinstance(found, Register) and len(found.writes) > 1:
-            yield _conflict(document, path, found)
+            yield _conflict(document, path, found, writes)
 
 
 def conflict_at(document: Document, path: Path) -> Conflict | None:
@@ -208,7 +213,7 @@ def conflict_at(document: Document, path: Path) -> Conflict | None:
     for kind in kinds:
         found = document.find(path, kind)
         if isinstance(found, Register) and len(found.writes) > 1:
-            return _conflict(document, path, found)
+            return _conflict(document, path, found, _Writes(document))
     return None
 
 
@@ -228,51 +233,60 @@ def _objects(path: Path, place: MapObject) -> Iterator[tuple[Path, Object]]:
                 yield from _objects((*path, key), found)
 
 
-def _conflict(document: Document, path: Path, register: Register) -> Conflict:
+def _conflict(document: Document, path: Path, register: Register, writes: _Writes) -> Conflict:
     graph = document.graph
     candidates = []
     for number, value in register.ordered():
         lamport, author, name = graph.order(number)
         candidates.append(Candidate(plain(value), author, name, lamport))
-    base = _base(document, path, register)
+    base = writes.base(path, register) if len(candidates) <= BASE_VALUES_MAX else None
     return Conflict(document.name, path, tuple(candidates), base, register.kind)
 
 
-def _base(document: Document, path: Path, register: Register) -> Value:
-    """The newest value that all candidates replaced, or None if there is none or it was deleted."""
-    shared: set[int] | None = None
-    values: dict[int, Value] = {}
-    for number in register.writes:
-        replaced = dict(_replaced(document, path, number))
-        values |= replaced
-        shared = set(replaced) if shared is None else shared & set(replaced)
-    if not shared:
-        return None
-    return plain(values[max(shared, key=document.graph.order)])
+class _Writes:
+    """What operations wrote to registers. Each operation is decoded once, when it is needed."""
 
+    def __init__(self, document: Document) -> None:
+        self._document = document
+        self._known: dict[int, dict[Path, tuple[Value, set[int]]]] = {}
 
-def _replaced(document: Document, path: Path, number: int) -> Iterator[tuple[int, Value]]:
-    """Find the writes that this one replaced, directly or indirectly: (operation, value)."""
-    stack, seen = [number], {number}
-    while stack:
-        operation = document.operation(document.graph.hashes[stack.pop()])
-        if operation is None:  # deleted, so it isn't known what it replaced
-            continue
-        body = decode_operation_body(operation.body)
-        names = [-1, *(document.graph.numbers[name] for name in (*body.heads, *body.names))]
-        writes = [e for e in body.edits if isinstance(e, Assign) and e.path == path]
-        for replaced in {names[k] for edit in writes for k in edit.over} - seen - {-1}:
-            seen.add(replaced)
-            stack.append(replaced)
-            value = _written(document, path, replaced)
-            if value is not None:
-                yield replaced, value[0]
+    def base(self, path: Path, register: Register) -> Value:
+        """The newest value that all candidates replaced. None if there is none, or it was deleted.
 
+        The search goes back in time from all candidates at once. It notes for each write which
+        candidates replaced it, directly or indirectly, as one bit for each.
+        """
+        graph = self._document.graph
+        own = {number: 1 << at for at, number in enumerate(register.writes)}
+        everyone = (1 << len(own)) - 1
+        replacers = dict.fromkeys(own, 0)
+        queue = sorted((-graph.order(number)[0], number) for number in own)
+        found: list[int] = []
+        while queue and not (found and -queue[0][0] < graph.order(found[0])[0]):
+            _, number = heapq.heappop(queue)
+            bits = replacers.pop(number)
+            if (written := self._of(number).get(path)) is None:
+                continue
+            if bits == everyone:
+                found.append(number)
+            for replaced in written[1]:
+                if replaced not in replacers:
+                    heapq.heappush(queue, (-graph.order(replaced)[0], replaced))
+                replacers[replaced] = replacers.get(replaced, 0) | bits | own.get(number, 0)
+        return plain(self._of(max(found, key=graph.order))[path][0]) if found else None
 
-def _written(document: Document, path: Path, number: int) -> tuple[Value] | None:
-    operation = document.operation(document.graph.hashes[number])
-    if operation is None:
-        return None
-    edits = decode_operation_body(operation.body).edits
-    writes = [e for e in edits if isinstance(e, Assign) and e.path == path]
-    return (writes[-1].value,) if writes else None
+    def _of(self, number: int) -> dict[Path, tuple[Value, set[int]]]:
+        """An operation's last value for each path, and the operations that it replaced there."""
+        if number in self._known:
+            return self._known[number]
+        writes = self._known[number] = {}
+        graph = self._document.graph
+        if (operation := self._document.operation(graph.hashes[number])) is not None:
+            body = decode_operation_body(operation.body)
+            names = [graph.numbers[name] for name in (*body.heads, *body.names)]
+            for edit in body.edits:
+                if isinstance(edit, Assign):
+                    _, replaced = writes.get(edit.path) or (None, set())
+                    replaced.update(names[k - 1] for k in edit.over if k)
+                    writes[edit.path] = edit.value, replaced
+        return writes

@@ -4,15 +4,19 @@ Replicas that received the same operations have the same state. `receive` accept
 anybody, in any order and any number of times. Whether an operation is valid depends only on its
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
 operations. This module uses no clock and no random numbers.
+
+If a bug raises an exception while an operation is merged, the document is computed again without
+that operation. Nothing of it stays, and it is not tried again until the document is next loaded.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter as Tally
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -21,6 +25,7 @@ from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.frontier import divide, follows
 from dwcp.crdt.graph import Graph, Links
 from dwcp.crdt.image import decode_image, encode_image
+from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.crdt.objects import Object, Orders
 from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
@@ -32,13 +37,18 @@ from dwcp.wire.documents import (
     Kind,
     Operation,
     OperationBody,
+    OperationHeader,
     decode_operation,
     decode_operation_body,
+    decode_operation_header,
     operation_signing_bytes,
 )
 from dwcp.wire.signing import PublicKey, Signer, Verifier
 
 Outcome = Literal["applied", "known", "held", "refused"]
+FAILED_MAX: Final = 1024
+
+_log = logging.getLogger(__name__)
 
 
 class Authors(Protocol):
@@ -51,11 +61,12 @@ class Authors(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What a document needs to validate operations."""
+    """What a document needs to validate operations. `on_failure` counts internal errors."""
 
     genesis: bytes
     verifier: Verifier
     authors: Authors
+    on_failure: Callable[[], None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,14 +115,14 @@ class Material:
     operations: tuple[Operation, ...]
 
     def image(self) -> bytes:
-        """Compute the image at the frontier. All replicas get the same bytes."""
+        """Compute the image at the frontier. All replicas get the same bytes. Raises Refused."""
         scratch = Document(self.name, self.rules)
         return scratch.drawn(self.last, sorted(self.operations, key=_order))
 
 
 def _order(operation: Operation) -> tuple[int, bytes, bytes]:
     """The same total order as Graph.order. Every replica sorts operations alike."""
-    return decode_operation_body(operation.body).lamport, operation.author, operation.hash()
+    return decode_operation_header(operation.body).lamport, operation.author, operation.hash()
 
 
 class Refused(Exception):  # noqa: N818 - named as the protocol names it
@@ -130,6 +141,8 @@ class Document:
         self.graph = Graph()
         self.held = PendingOperations()
         self.refused: Tally[str] = Tally()
+        self.failed: dict[bytes, None] = {}
+        """The latest operations that were left out because of an internal error."""
         self._rules = rules
         self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         self._operations: list[Operation] = []
@@ -206,9 +219,17 @@ class Document:
 
     def _read(self, operation: Operation) -> OperationBody:
         """Decode the body and check everything that doesn't depend on other operations."""
+        # first, so that only an author can make us decode a large body
+        message = operation_signing_bytes(self._rules.genesis, operation.body)
+        if not self._rules.verifier.verify(operation.author, message, operation.sig):
+            raise Refused("signature", "the author's signature does not verify")
         try:
-            body = decode_operation_body(operation.body)
+            body = decode_metered(operation.body)
             canonical = msgspec.msgpack.encode(body) == operation.body
+        except OverBudget as error:
+            raise Refused("budget", str(error)) from None
+        except BadValue as error:
+            raise Refused("edit", str(error)) from None
         except (msgspec.DecodeError, RecursionError) as error:
             raise Refused("malformed", str(error)) from None
         if not canonical:
@@ -218,12 +239,9 @@ class Document:
             raise Refused("malformed", "the body is not in canonical form")
         if body.document != self.name:
             raise Refused("document", f"an operation of {body.document!r} for {self.name!r}")
-        message = operation_signing_bytes(self._rules.genesis, operation.body)
-        if not self._rules.verifier.verify(operation.author, message, operation.sig):
-            raise Refused("signature", "the author's signature does not verify")
         return body
 
-    def _unresolved(self, operation: Operation, body: OperationBody) -> bytes | int | None:
+    def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
         """What is missing to validate the operation: an epoch's record, or a predecessor."""
         if operation.author in self._evicted:
             raise Refused("evicted", "the author was evicted, and only earlier operations count")
@@ -232,6 +250,10 @@ class Document:
             raise Refused("author", f"the author may not write in epoch {body.epoch}")
         if allowed is None:
             return body.epoch
+        return self._missing(body)
+
+    def _missing(self, body: OperationHeader) -> bytes | None:
+        """The first predecessor that is not here."""
         numbers = self.graph.numbers
         for name in (*body.heads, *body.names):
             if name not in numbers:
@@ -252,13 +274,12 @@ class Document:
         applied: list[bytes] = []
         queue = list(released)
         for name, operation in queue:
-            body = decode_operation_body(operation.body)
             try:
-                reason = self._unresolved(operation, body)
+                reason = self._unresolved(operation, decode_operation_header(operation.body))
                 if reason is not None:
                     self._hold(name, operation, reason)
                     continue
-                self._apply(name, operation, body)
+                self._apply(name, operation, decode_operation_body(operation.body))
             except Refused as refused:
                 self.refused[refused.reason] += 1
                 continue
@@ -267,6 +288,28 @@ class Document:
         return tuple(applied)
 
     def _apply(self, name: bytes, operation: Operation, body: OperationBody) -> None:
+        """Validate and apply an operation, completely or not at all. Raises Refused."""
+        count = len(self._operations)
+        if name not in self.failed:
+            try:
+                return self._merge(name, operation, body)
+            except Refused:
+                raise
+            except Exception as error:  # noqa: BLE001 - every replica would stop at this operation
+                self._fail(name, error)
+            self._rebuild(self._operations[:count])
+        raise Refused("internal", "merging the operation failed: see the log")
+
+    def _fail(self, name: bytes, error: Exception) -> None:
+        """Report an internal error, and remember its operation."""
+        extra = {"document": self.name, "operation": name.hex()}
+        _log.error("document-operation-failed", exc_info=error, extra=extra)
+        self._rules.on_failure()
+        self.failed[name] = None
+        if len(self.failed) > FAILED_MAX:
+            del self.failed[next(iter(self.failed))]
+
+    def _merge(self, name: bytes, operation: Operation, body: OperationBody) -> None:
         """Validate and apply an operation. All predecessors must be here."""
         numbers = [self.graph.numbers[parent] for parent in (*body.heads, *body.names)]
         links = self._check_links(operation.author, body, numbers)
@@ -363,8 +406,8 @@ class Document:
         """Apply the same limits to our own operations as to those of others."""
         try:
             decode_operation(msgspec.msgpack.encode(operation))
-            decode_operation_body(operation.body)
-        except msgspec.DecodeError as error:
+            decode_metered(operation.body)
+        except (msgspec.DecodeError, OverBudget) as error:
             raise BadEdit(f"too much for one operation: use several ({error})") from None
 
     # collecting and keeping
@@ -416,6 +459,8 @@ class Document:
         """Apply validated operations to the last image and return the resulting image."""
         self._image = last
         self._rebuild(operations)
+        if self.failed:
+            raise Refused("internal", "the image would lack an operation: see the log")
         return encode_image(self.graph, self._state)
 
     @property
@@ -494,8 +539,17 @@ class Document:
         return document
 
     def _rebuild(self, operations: Iterable[Operation] | None = None) -> None:
-        """Compute the state again from the image and these operations (default: all)."""
-        again = self._operations if operations is None else operations
+        """Compute the state again from the image and these operations (default: all).
+
+        They were valid, so any error is a bug. Its operation is left out, and its successors wait.
+        """
+        given = self._operations if operations is None else operations
+        again = {operation.hash(): operation for operation in given}
+        while (failed := self._replay(again)) is not None:
+            del again[failed]
+
+    def _replay(self, operations: dict[bytes, Operation]) -> bytes | None:
+        """Start from the image and merge operations. Stops at one that fails, and returns it."""
         self._operations = []
         self.generation += 1
         if self._image is None:
@@ -503,8 +557,16 @@ class Document:
             self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         else:
             self.graph, self._state = decode_image(self._image)
-        for operation in again:
-            name = operation.hash()
-            # a file can contain an operation twice, or one that its image covers
-            if name not in self.graph:
-                self._apply(name, operation, decode_operation_body(operation.body))
+        for name, operation in operations.items():
+            if name in self.graph or name in self.held:
+                continue  # a file can contain an operation that its image covers
+            try:
+                body = decode_operation_body(operation.body)
+                if (missing := self._missing(body)) is None:
+                    self._merge(name, operation, body)
+                else:
+                    self._hold(name, operation, missing)
+            except Exception as error:  # noqa: BLE001 - no replica could start any more
+                self._fail(name, error)
+                return name
+        return None

@@ -139,12 +139,25 @@ class DocumentState:
     # applying
 
     def apply(self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent) -> None:
-        """Apply checked edits in order. `names[0]` is the number of their own operation."""
-        for edit in edits:
-            if isinstance(edit, Remove):
-                self._map_at(edit.path[:-1]).remove(edit.path[-1], concurrent())
-            else:
+        """Apply checked edits as if in order. `names[0]` is the number of their own operation.
+
+        A removal has to look at everything below its key. To do that only once, however often the
+        operation repeats it, removals come first, and the edits that they undo are left out.
+        """
+        removals = _Removals()
+        undone = [removals.undo(edit) for edit in reversed(edits)]
+        if paths := removals.outermost():
+            kept = concurrent()
+            for path in paths:
+                self._map_at(path[:-1]).remove(path[-1], kept)
+        for edit, is_undone in zip(edits, reversed(undone), strict=True):
+            if not is_undone:
                 _APPLY[type(edit)](self, edit, names)
+            elif isinstance(edit, Insert):  # later edits may refer to its elements
+                elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
+                parent = _element(elements, edit.parent, names)
+                first = elements.insert(names[0], parent, edit.content, right=edit.right)
+                elements.delete(first, len(edit.content))
 
     def _touched(self, edit: Any, operation: int) -> Object:
         """Return the edited object and mark it as changed.
@@ -181,6 +194,39 @@ class DocumentState:
         elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
         for reference, offset, count in edit.ranges:
             elements.delete(elements.element(names[reference], offset), count)
+
+
+class _Removals:
+    """The keys that an operation removes after some edit. It sees the edits from last to first."""
+
+    def __init__(self) -> None:
+        self._tree: dict[str, Any] = {}  # nested by the keys of a path; a removed key has its path
+
+    def undo(self, edit: Edit) -> bool:
+        """Note a removal. True for a removal, and for an edit that a later removal undoes."""
+        is_removal = isinstance(edit, Remove)
+        place = self._tree
+        for depth, key in enumerate(edit.path, 1):
+            inner = place.get(key)
+            if isinstance(inner, tuple):
+                return True
+            if is_removal and depth == len(edit.path):
+                place[key] = edit.path
+            elif inner is not None:
+                place = inner
+            elif is_removal:
+                place = place.setdefault(key, {})
+            else:
+                break
+        return is_removal
+
+    def outermost(self) -> list[tuple[str, ...]]:
+        """The removed paths, except those below another one."""
+        found: list[Any] = [self._tree]
+        for place in found:
+            if isinstance(place, dict):
+                found += place.values()
+        return [path for path in found if isinstance(path, tuple)]
 
 
 def _element(elements: Any, name: Element, names: Sequence[int]) -> int:

@@ -67,6 +67,7 @@ class Graph:
         self._epoch = array("q")
         # for each author, the first operation with each counter
         self._chains: list[array[int]] = []
+        self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
 
     def __len__(self) -> int:
         return len(self.hashes)
@@ -96,11 +97,18 @@ class Graph:
 
     def head_hashes(self) -> list[bytes]:
         """The hashes of the heads, sorted."""
-        return sorted(self.hashes[number] for number in self.heads)
+        return list(self._newest()[1])
 
     def state(self) -> bytes:
         """The digest of the heads, which identifies the version: 32 bytes."""
-        return digest("document-heads", *self.head_hashes())
+        return self._newest()[2]
+
+    def _newest(self) -> tuple[int, list[bytes], bytes]:
+        """(number of operations, heads, digest). Cached, because there can be many heads."""
+        if self._version[0] != (count := len(self._epoch)):
+            heads = sorted([self.hashes[number] for number in list(self.heads)])
+            self._version = count, heads, digest("document-heads", *heads)
+        return self._version
 
     def add(self, name: bytes, parents: Sequence[int], links: Links) -> int:
         """Add an operation whose parents are all here, and return its number."""

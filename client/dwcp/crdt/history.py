@@ -5,9 +5,10 @@ The caller passes the time, because this module uses no clock.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any, Final, Literal
 
 from dwcp.crdt.conflicts import (
@@ -27,7 +28,8 @@ from dwcp.crdt.values import BadValue, Value
 HISTORY_MAX: Final = 1000
 QUEUE_MAX: Final = 1000
 KNOWN_MAX: Final = 256
-"""The number of remembered results of users' functions, which may be slow."""
+"""Users' functions may be slow. This many of their results are remembered, and they resolve at most
+this many conflicts of one document. Further conflicts show the last write, and count as failed."""
 
 Outcome = Literal["resolved", "failed", "waiting"]
 
@@ -93,8 +95,8 @@ class Resolutions:
     queue: dict[tuple[str, Path], Conflict] = field(default_factory=dict)
     queue_dropped: int = 0
     _known: dict[tuple[str, Path], tuple[frozenset[bytes], Answer]] = field(default_factory=dict)
-    _first_seen_ms: dict[tuple[str, Path], int] = field(default_factory=dict)
-    _counted: dict[tuple[str, Path], frozenset[bytes]] = field(default_factory=dict)
+    _first_seen_ms: dict[tuple[str, Path], int] = field(default_factory=OrderedDict)
+    _counted: dict[tuple[str, Path], frozenset[bytes]] = field(default_factory=OrderedDict)
 
     @property
     def conflict_count(self) -> int:
@@ -111,14 +113,20 @@ class Resolutions:
         self._count(conflict, strategy.name, answer.outcome, now_ms)
         return answer.value
 
+    def give_up(self, conflict: Conflict, now_ms: int) -> Value:
+        """Like `resolve`, but without asking the strategy: return the last write."""
+        strategy = self.strategies.of(conflict.document, conflict.path)
+        self._count(conflict, strategy.name, "failed", now_ms)
+        return LastWriteWins().resolve(conflict)
+
     def due(self, document: Document) -> Sequence[tuple[Strategy, Conflict]]:
         """Find the conflicts for which a user's function has to run.
 
         Call `answer_of` for each, on any thread, and pass the result to `know`.
         """
         asked = ((self.strategies.of(c.document, c.path), c) for c in conflicts(document))
-        waiting = [(s, c) for s, c in asked if isinstance(s, Custom) and not self._of_before(c)]
-        return waiting[:KNOWN_MAX]
+        custom = islice(((s, c) for s, c in asked if isinstance(s, Custom)), KNOWN_MAX)
+        return [(s, c) for s, c in custom if not self._of_before(c)]
 
     def know(self, strategy: Strategy, conflict: Conflict, answer: Answer) -> None:
         """Store the result of `answer_of`."""
@@ -215,12 +223,15 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
     """
     view = document.view()
     strategies = resolutions.strategies
-    paths = []
+    paths, custom = set(), 0
     for conflict in conflicts(document):
-        paths.append(conflict.path)
+        paths.add(conflict.path)
         if conflict.kind == "mv" and not strategies.chose(document.name, conflict.path):
             continue
-        _put(view, conflict.path, resolutions.resolve(conflict, now_ms))
+        is_custom = isinstance(strategies.of(document.name, conflict.path), Custom)
+        custom += is_custom
+        resolve = resolutions.give_up if is_custom and custom > KNOWN_MAX else resolutions.resolve
+        _put(view, conflict.path, resolve(conflict, now_ms))
     resolutions.keep(document.name, paths)
     return view
 

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.crdt.meter import Meter
 from dwcp.crdt.values import Value, canonical
+
+MERGE_STEPS_MAX: Final = 400_000
+KEY_STEPS: Final = 4
+BYTES_PER_STEP: Final = 16
 
 
 class _Absent:
@@ -14,44 +19,44 @@ class _Absent:
 _ABSENT: Final = _Absent()
 
 
-def merge3(base: Value, left: Value, right: Value) -> Value:
+def merge3(base: Value, left: Value, right: Value, meter: Meter | None = None) -> Value:
     """Merge two values that were both derived from `base`.
 
     Objects are merged key by key, at any depth. Lists are not merged. If both sides changed the
     same value differently, a change wins over a removal, and of two changes the greater canonical
     JSON wins. Swapping `left` and `right` gives the same result.
+
+    Raises OverBudget. Several merges can share a `meter`.
     """
-    merged = _merge(base, left, right)
+    merged = _merge(base, left, right, meter or Meter(MERGE_STEPS_MAX))
     assert not isinstance(merged, _Absent), "two values merge to a value"
     return merged
 
 
-def _merge(base: Value, left: Value, right: Value) -> Value:
-    if _same(left, right) or _same(base, right):
+def _merge(base: Value, left: Value, right: Value, meter: Meter) -> Value:
+    of_base, of_left, of_right = (_encoded(value) for value in (base, left, right))
+    meter.charge(KEY_STEPS + (len(of_base) + len(of_left) + len(of_right)) // BYTES_PER_STEP)
+    if of_right in (of_left, of_base):
         return left
-    if _same(base, left):
+    if of_left == of_base:
         return right
     if isinstance(left, dict) and isinstance(right, dict):
-        return _merge_objects(base if isinstance(base, dict) else {}, left, right)
-    if isinstance(left, _Absent):
-        return right
-    if isinstance(right, _Absent):
-        return left
-    return max(left, right, key=canonical)
+        return _merge_objects(base if isinstance(base, dict) else {}, left, right, meter)
+    return left if of_left > of_right else right
 
 
 def _merge_objects(
-    base: dict[str, Value], left: dict[str, Value], right: dict[str, Value]
+    base: dict[str, Value], left: dict[str, Value], right: dict[str, Value], meter: Meter
 ) -> dict[str, Value]:
     merged = {}
     for key in sorted({*left, *right}):
-        value = _merge(base.get(key, _ABSENT), left.get(key, _ABSENT), right.get(key, _ABSENT))
+        of_base, of_left, of_right = (one.get(key, _ABSENT) for one in (base, left, right))
+        value = _merge(of_base, of_left, of_right, meter)
         if not isinstance(value, _Absent):
             merged[key] = value
     return merged
 
 
-def _same(one: Value, other: Value) -> bool:
-    if isinstance(one, _Absent) or isinstance(other, _Absent):
-        return one is other
-    return canonical(one) == canonical(other)
+def _encoded(value: Value) -> bytes:
+    """Canonical JSON. That of a missing key is less than all others."""
+    return b"" if isinstance(value, _Absent) else canonical(value)

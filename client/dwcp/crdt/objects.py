@@ -56,12 +56,14 @@ class Object:
         if not self.touched or self.touched[-1] != operation:
             self.touched.append(operation)
 
-    def retain(self, operations: Collection[int]) -> None:
-        """Drop the contributions of all other operations."""
+    def retain(self, operations: Collection[int]) -> bool:
+        """Drop the contributions of all other operations. Returns False if none are left."""
+        is_left = self._retain(operations)
         self.touched = array("q", [number for number in self.touched if number in operations])
-        self._retain(operations)
+        return is_left or bool(self.touched)
 
-    def _retain(self, operations: Collection[int]) -> None:
+    def _retain(self, operations: Collection[int]) -> bool:
+        """Drop them from the content. True if something is left that `touched` does not show."""
         raise NotImplementedError
 
     def view(self) -> Value:
@@ -89,8 +91,9 @@ class Register(Object):
         """The remaining writes as (operation, value). The last write comes last."""
         return sorted(self.writes.items(), key=lambda item: self._orders.order(item[0]))
 
-    def _retain(self, operations: Collection[int]) -> None:
+    def _retain(self, operations: Collection[int]) -> bool:
         self.writes = {n: value for n, value in self.writes.items() if n in operations}
+        return False
 
     def view(self) -> Value:
         """lww: the last write, or null. mv: all concurrent values, in order."""
@@ -120,11 +123,12 @@ class Counter(Object):
         """The remaining contributions as (operation, amount)."""
         return zip(self._given, self._amounts, strict=True)
 
-    def _retain(self, operations: Collection[int]) -> None:
+    def _retain(self, operations: Collection[int]) -> bool:
         kept = [pair for pair in self.given() if pair[0] in operations]
         self._given = array("q", [number for number, _ in kept])
         self._amounts = array("q", [amount for _, amount in kept])
         self.total = sum(amount for _, amount in kept)
+        return False
 
     def view(self) -> Value:
         """The sum."""
@@ -187,12 +191,13 @@ class SetObject(Object):
         member = self._members.get(canonical(value))
         return member is not None and bool(member.added) and not member.removed
 
-    def _retain(self, operations: Collection[int]) -> None:
+    def _retain(self, operations: Collection[int]) -> bool:
         for name, member in list(self._members.items()):
             member.added = {n: None for n in member.added if n in operations}
             member.removed = {n: None for n in member.removed if n in operations}
             if not member.added and not member.removed:
                 del self._members[name]
+        return bool(self._members)
 
     def view(self) -> Value:
         """The values, sorted by their canonical JSON."""
@@ -211,8 +216,11 @@ class SequenceObject(Object):
         self.kind = kind
         self.elements = ElementSequence("" if kind == "text" else (), orders.rank)
 
-    def _retain(self, operations: Collection[int]) -> None:
-        self.elements.retain(operations)
+    def _retain(self, operations: Collection[int]) -> bool:
+        for operation in self.touched:
+            if operation not in operations:
+                self.elements.drop(operation)
+        return False
 
     def view(self) -> Value:
         """The text, or the list of values."""
@@ -246,16 +254,19 @@ class MapObject(Object):
     def __init__(self, orders: Orders) -> None:
         super().__init__(orders)
         self.children: dict[str, dict[Kind, Object]] = {}
+        # Keys that may hold a contribution. Removed keys stay in `children`, and cost no time.
+        self._used: dict[str, None] = {}
 
     @property
     def present(self) -> bool:
         """True if the map or anything in it exists."""
         return bool(self.touched) or any(
-            found.present for kinds in self.children.values() for found in kinds.values()
+            found.present for key in self._used for found in self.children[key].values()
         )
 
     def child(self, key: str, kind: Kind) -> Object:
         """Return the object of this kind under a key. It is created if it is missing."""
+        self._used[key] = None
         kinds = self.children.setdefault(key, {})
         found = kinds.get(kind)
         if found is None:
@@ -267,7 +278,7 @@ class MapObject(Object):
 
         VIEW_PRECEDENCE chooses among kinds.
         """
-        for key in sorted(self.children):
+        for key in sorted(self._used):
             there = self.kinds(key)
             if there:
                 yield key, there[0]
@@ -280,12 +291,16 @@ class MapObject(Object):
 
     def remove(self, key: str, operations: Collection[int]) -> None:
         """Remove a key. Changes by these concurrent operations are kept."""
-        for found in self.children.get(key, {}).values():
-            found.retain(operations)
+        if key in self._used:
+            left = [found.retain(operations) for found in self.children[key].values()]
+            if not any(left):
+                del self._used[key]
 
-    def _retain(self, operations: Collection[int]) -> None:
-        for key in self.children:
+    def _retain(self, operations: Collection[int]) -> bool:
+        for key in list(self._used):
             self.remove(key, operations)
+        self._used = dict.fromkeys(list(self._used))  # a dict skips its deleted entries one by one
+        return bool(self._used)
 
     def view(self) -> Value:
         """All existing objects as a dict of their JSON."""

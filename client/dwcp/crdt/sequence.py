@@ -10,13 +10,19 @@ A replica numbers the elements in the order in which they arrive. Usually elemen
 child of e, so only the exceptions are stored (`_parents`). Text typed in one go therefore needs
 only one span, however many operations it came in. A deleted element keeps its number and loses its
 content.
+
+An author chooses the shape of the tree, so nothing here walks it. A new child goes directly after
+the subtree of the sibling before it, or directly before that of the sibling after it. Count the
+right children on the way from the root to an element e. Everything that follows e inside its
+subtree has more of them than e, and the first element after the subtree does not. The same holds
+for left children and the elements before e. `Spans` finds these places in logarithmic time.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from msgspec import Struct
@@ -49,11 +55,14 @@ class ElementSequence:
         self._ranker = ranker
         self._spans = Spans()
         self._span_of: list[Span | None] = [None]
+        self._visible = bytearray(1)  # by element, to skip deleted ones in any number of spans
         self._first = array("q")  # for each inserting operation, its first element
         self._owner = array("q")  # and the operation's number. Both lists ascend.
         self._parents: dict[int, tuple[int, bool]] = {}
-        self._rights: dict[int, list[int]] = {}
-        self._lefts: dict[int, list[int]] = {}
+        # for each (parent, side): the child that came first, unless it only continues a run
+        self._eldest: dict[tuple[int, bool], int] = {}
+        # and, if there are several: one (rank, child) for each operation, sorted (`_adopt`)
+        self._siblings: dict[tuple[int, bool], list[tuple[Any, int]]] = {}
 
     def __len__(self) -> int:
         """The number of visible elements."""
@@ -130,43 +139,42 @@ class ElementSequence:
     def insert(self, operation: int, parent: int, content: Content, *, right: bool) -> int:
         """Insert a run of elements as a child of `parent`. Returns the number of the first one."""
         first = len(self._span_of)
+        self._visible += b"\x01" * len(content)
         if not self._owner or self._owner[-1] != operation:
             self._owner.append(operation)
             self._first.append(first)
         if right and parent == first - 1:
             self._extend(parent, content)
             return first
-        if right and parent != ROOT_ELEMENT:
-            self._end_span_at(parent)
-        before, after = self._gap(operation, first, parent, right=right)
-        self._parents[first] = (parent, right)
-        children = self._rights if right else self._lefts
-        children.setdefault(parent, []).append(first)
-        self._lay(first, content, before, after)
+        neighbour = self._adopt(first, parent, right=right)
+        lefts, rights = self._depth(parent)
+        if neighbour is None:
+            left = self._ending_at(parent) if right else self._ending_before(parent)
+        elif right:
+            left = self._spans.last_deeper(self._span(neighbour), rights + 1)
+        else:
+            left = self._spans.before_deeper(self._span(neighbour), lefts + 1)
+        self._lay(content, left, lefts + (not right), rights + right)
         return first
 
     def delete(self, element: int, count: int) -> None:
         """Delete `count` elements, beginning with this number. Some may already be deleted."""
         end = element + count
-        while element < end:
+        while (element := self._visible.find(1, element, end)) >= 0:
             span = self._span(element)
-            if span.content is None:
-                element = span.end
-                continue
             if element > span.start:
                 span = self._cut(span, element - span.start)
             if end < span.end:
                 self._cut(span, end - span.start)
             element = span.end
+            self._visible[span.start : element] = bytes(span.length)
             self._spans.hide(span)
             self._join_deleted(span)
 
-    def retain(self, operations: Collection[int]) -> None:
-        """Delete all elements that other operations inserted."""
-        for index, operation in enumerate(self._owner):
-            if operation not in operations:
-                first = int(self._first[index])
-                self.delete(first, self.count_of(operation))
+    def drop(self, operation: int) -> None:
+        """Delete all elements that an operation inserted."""
+        if count := self.count_of(operation):
+            self.delete(self.element(operation, 0), count)
 
     # images
 
@@ -181,17 +189,20 @@ class ElementSequence:
         assert not self.elements, "only a new sequence loads an image"
         self._first.extend(image.first)
         self._owner.extend(image.owner)
-        count = sum(length for _, length, _ in image.spans)
-        self._span_of += [None] * count
+        self._parents = {child: (parent, right) for child, parent, right in image.parents}
+        for start, length, content in sorted(image.spans, key=lambda span: span[0]):
+            parent, right = self._parents.get(start, (start - 1, True))
+            lefts, rights = self._depth(parent)
+            held = tuple(content) if isinstance(content, list) else content
+            span = Span(start, length, held, lefts + (not right), rights + right)
+            self._span_of += [span] * length
+            self._visible += bytes([content is not None]) * length
         last: Span | None = None
-        for start, length, content in image.spans:
-            span = Span(start, length, tuple(content) if isinstance(content, list) else content)
-            self._spans.insert_after(last, span)
-            self._span_of[start : start + length] = [span] * length
-            last = span
+        for start, _, _ in image.spans:
+            self._spans.insert_after(last, self._span(start))
+            last = self._span(start)
         for child, parent, right in image.parents:
-            self._parents[child] = (parent, right)
-            (self._rights if right else self._lefts).setdefault(parent, []).append(child)
+            self._adopt(child, parent, right=right)
 
     # the tree
 
@@ -201,7 +212,7 @@ class ElementSequence:
         return span
 
     def _has_right(self, element: int) -> bool:
-        return element in self._rights or self._runs_on(element)
+        return (element, True) in self._eldest or self._runs_on(element)
 
     def _runs_on(self, element: int) -> bool:
         """True if the next number is this element's right child, as inside a run."""
@@ -220,47 +231,37 @@ class ElementSequence:
         assert following is not None, f"nothing follows element {element}"
         return following.start
 
-    def _rank(self, element: int) -> tuple[Any, int]:
-        operation, offset = self.name(element)
-        return self._ranker(operation), offset
+    def _depth(self, element: int) -> tuple[int, int]:
+        """Count the left and the right children on the way from the root to an element."""
+        span = self._span_of[element]
+        return (0, 0) if span is None else (span.lefts, span.rights + element - span.start)
 
-    def _right_children(self, element: int) -> list[int]:
-        explicit = self._rights.get(element, [])
-        return [*explicit, element + 1] if self._runs_on(element) else explicit
+    def _rank(self, element: int) -> Any:
+        return self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
-    def _gap(
-        self, operation: int, first: int, parent: int, *, right: bool
-    ) -> tuple[int | None, int | None]:
-        """Find the place of a new child: (element before it, None) or (None, element after it)."""
-        siblings = self._right_children(parent) if right else self._lefts.get(parent, [])
-        if not siblings:
-            return (parent, None) if right else (None, parent)
-        rank = (self._ranker(operation), first - int(self._first[-1]))
-        lower = [sibling for sibling in siblings if self._rank(sibling) < rank]
-        if right:
-            if not lower:
-                return parent, None
-            return self._last_below(max(lower, key=self._rank)), None
-        higher = [sibling for sibling in siblings if sibling not in lower]
-        if not higher:
-            return None, parent
-        return None, self._first_below(min(higher, key=self._rank))
+    def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
+        """Record a child. Returns the sibling between it and the parent that is nearest to it.
 
-    def _last_below(self, element: int) -> int:
-        """The last element of a subtree, in reading order."""
-        while True:
-            children = self._right_children(element)
-            if not children:
-                return element
-            child = max(children, key=self._rank) if len(children) > 1 else children[0]
-            # Inside a span, each element's only right child is the next one (`_end_span_at`).
-            element = self._span(child).end - 1
-
-    def _first_below(self, element: int) -> int:
-        """The first element of a subtree, in reading order."""
-        while children := self._lefts.get(element):
-            element = min(children, key=self._rank) if len(children) > 1 else children[0]
-        return element
+        The children of one operation arrive in order and stay together. Only the last one on the
+        right, and the first one on the left, can be that sibling of a later child.
+        """
+        place = self._parents[child] = (parent, right)
+        siblings = self._siblings.get(place)
+        if siblings is None:
+            runs_on = right and self._runs_on(parent)
+            eldest = parent + 1 if runs_on else self._eldest.setdefault(place, child)
+            if eldest == child:
+                return None
+            siblings = self._siblings[place] = [(self._rank(eldest), eldest)]
+        rank = self._rank(child)
+        at = bisect_left(siblings, (rank, child))
+        before = siblings[at - 1][1] if at else None
+        after = siblings[at][1] if at < len(siblings) else None
+        if not at or siblings[at - 1][0] != rank:
+            siblings.insert(at, (rank, child))
+        elif right:
+            siblings[at - 1] = (rank, child)
+        return before if right else after
 
     # the spans
 
@@ -269,11 +270,20 @@ class ElementSequence:
         self._span_of[right.start : right.end] = [right] * right.length
         return right
 
-    def _end_span_at(self, element: int) -> None:
-        """End the span after an element that gets another child: `_last_below` skips spans."""
-        span = self._span(element)
-        if element + 1 < span.end:
+    def _ending_at(self, element: int) -> Span | None:
+        """The span that ends with an element, or None for the root. Splits a span if needed."""
+        span = self._span_of[element]
+        if span is not None and element + 1 < span.end:
             self._cut(span, element + 1 - span.start)
+        return span
+
+    def _ending_before(self, element: int) -> Span | None:
+        """The span that ends before an element, or None at the start. Splits a span if needed."""
+        span = self._span(element)
+        if element > span.start:
+            self._cut(span, element - span.start)
+            return span
+        return self._spans.preceding(span)
 
     def _join_deleted(self, span: Span) -> None:
         """Merge a deleted span with deleted neighbours whose numbers are adjacent."""
@@ -288,11 +298,12 @@ class ElementSequence:
         """Merge two spans if possible. Returns the span that contains the right part."""
         deleted = left.content is None and right.content is None
         chained = left.end == right.start and right.start not in self._parents
-        if not deleted or not chained or right.start - 1 in self._rights:
-            return left  # `_last_below` relies on each element of a span following the one before
+        # Without the limit, each cut of a long deleted span would renumber all its elements.
+        if not deleted or not chained or left.length + right.length > SPAN_ELEMENTS_MAX:
+            return left
         small, large = (left, right) if left.length < right.length else (right, left)
         self._span_of[small.start : small.end] = [large] * small.length
-        large.start = left.start
+        large.start, large.rights = left.start, left.rights
         large.length = left.length + right.length
         small.leaf.spans.remove(small)
         return large
@@ -311,38 +322,15 @@ class ElementSequence:
             self._span_of.extend([span] * len(taken))
             content = content[room:]
         if content:
-            first = len(self._span_of)
-            self._lay(first, content, first - 1, None)
+            newest = len(self._span_of) - 1
+            lefts, rights = self._depth(newest)
+            self._lay(content, span, lefts, rights + 1)
 
-    def _lay(self, first: int, content: Content, before: int | None, after: int | None) -> None:
-        """Insert new elements after `before` (0: at the start) or in front of `after`."""
-        pieces = _pieces(content)
-        left = self._left_of(before, after)
-        start = first
-        for piece in pieces:
-            span = Span(start, len(piece), piece)
+    def _lay(self, content: Content, left: Span | None, lefts: int, rights: int) -> None:
+        """Insert new elements after a span, or at the start. The first one has this depth."""
+        for at in range(0, len(content), SPAN_ELEMENTS_MAX):
+            piece = content[at : at + SPAN_ELEMENTS_MAX]
+            span = Span(len(self._span_of), len(piece), piece, lefts, rights + at)
             self._spans.insert_after(left, span)
             self._span_of.extend([span] * len(piece))
-            start += len(piece)
             left = span
-
-    def _left_of(self, before: int | None, after: int | None) -> Span | None:
-        """Find the span after which new elements belong. Splits a span if they belong inside it."""
-        if before is not None:
-            if before == ROOT_ELEMENT:
-                return None
-            span = self._span(before)
-            if before + 1 < span.end:
-                self._cut(span, before + 1 - span.start)
-            return span
-        assert after is not None, "a gap has a side"
-        span = self._span(after)
-        if after > span.start:
-            self._cut(span, after - span.start)
-            return span
-        return self._spans.preceding(span)
-
-
-def _pieces(content: Content) -> Sequence[Content]:
-    step = SPAN_ELEMENTS_MAX
-    return [content[at : at + step] for at in range(0, len(content), step)]

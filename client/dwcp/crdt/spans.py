@@ -3,6 +3,9 @@
 A span is a run of neighbouring elements with consecutive numbers. Either all of them are visible or
 all are deleted. The spans are the leaves of a B+ tree in which each node knows the number of
 visible elements below it. Spans of deleted elements stay, because edits may still refer to them.
+
+Each node also knows the smallest `lefts` and `rights` of the spans below it. With these, `sequence`
+finds the ends of a subtree in logarithmic time, however deep it is.
 """
 
 from __future__ import annotations
@@ -13,20 +16,29 @@ from typing import Any, Final
 LEAF_SPANS_MAX: Final = 48
 FANOUT_MAX: Final = 32
 SPAN_ELEMENTS_MAX: Final = 1024
+DEEPEST: Final = 2**63
 
 Content = Any
 """A str (text) or a tuple of values (list). Both support slicing and `+`."""
 
 
 class Span:
-    """The elements from `start` to `start + length - 1`. `content` is None if they are deleted."""
+    """The elements from `start` to `start + length - 1`. `content` is None if they are deleted.
 
-    __slots__ = ("content", "leaf", "length", "start")
+    `lefts` and `rights` count the left and right children on the way from the root of Fugue's tree
+    to the first element. Each further element is the right child of the one before it.
+    """
 
-    def __init__(self, start: int, length: int, content: Content | None) -> None:
+    __slots__ = ("content", "leaf", "lefts", "length", "rights", "start")
+
+    def __init__(
+        self, start: int, length: int, content: Content | None, lefts: int, rights: int
+    ) -> None:
         self.start = start
         self.length = length
         self.content = content
+        self.lefts = lefts
+        self.rights = rights
         self.leaf: Leaf
 
     @property
@@ -38,11 +50,12 @@ class Span:
 class Leaf:
     """A leaf of the tree: some spans, and links to the neighbouring leaves."""
 
-    __slots__ = ("after", "before", "parent", "spans", "visible")
+    __slots__ = ("after", "before", "lefts", "parent", "rights", "spans", "visible")
 
     def __init__(self) -> None:
         self.spans: list[Span] = []
         self.visible = 0
+        self.lefts = self.rights = DEEPEST
         self.parent: Branch | None = None
         self.before: Leaf | None = None
         self.after: Leaf | None = None
@@ -51,11 +64,12 @@ class Leaf:
 class Branch:
     """An inner node of the tree."""
 
-    __slots__ = ("children", "parent", "visible")
+    __slots__ = ("children", "lefts", "parent", "rights", "visible")
 
     def __init__(self, children: list[Any]) -> None:
         self.children = children
         self.visible = sum(child.visible for child in children)
+        self.lefts, self.rights = _shallowest(children)
         self.parent: Branch | None = None
         for child in children:
             child.parent = self
@@ -130,6 +144,36 @@ class Spans:
             return leaf.spans[index - 1]
         return None if leaf.before is None else leaf.before.spans[-1]
 
+    def last_deeper(self, span: Span, rights: int) -> Span:
+        """Go on from a span while the next one has more than `rights`, and return the last."""
+        node: Any = span
+        parent: Any = span.leaf
+        found: Any = None
+        while found is None and parent is not None:
+            around = _below(parent)
+            found = _first_within(around[around.index(node) + 1 :], rights)
+            node, parent = parent, parent.parent
+        if found is None:
+            while not isinstance(node, Span):
+                node = _below(node)[-1]
+            return node
+        while not isinstance(found, Span):
+            found = _first_within(_below(found), rights)
+        return self.preceding(found) or span
+
+    def before_deeper(self, span: Span, lefts: int) -> Span | None:
+        """The nearest span before this one that has at most `lefts`, or None."""
+        node: Any = span
+        parent: Any = span.leaf
+        found: Any = None
+        while found is None and parent is not None:
+            around = _below(parent)
+            found = _last_within(around[: around.index(node)], lefts)
+            node, parent = parent, parent.parent
+        while found is not None and not isinstance(found, Span):
+            found = _last_within(_below(found), lefts)
+        return found
+
     def first_span(self) -> Span | None:
         """The first span, or None."""
         return self.first.spans[0] if self.first.spans else None
@@ -141,6 +185,10 @@ class Spans:
         span.leaf = leaf
         if span.content is not None:
             self.grow(leaf, span.length)
+        node: Leaf | Branch | None = leaf
+        while node is not None and (span.lefts < node.lefts or span.rights < node.rights):
+            node.lefts, node.rights = min(node.lefts, span.lefts), min(node.rights, span.rights)
+            node = node.parent
         if len(leaf.spans) > LEAF_SPANS_MAX:
             self._split_leaf(leaf)
 
@@ -148,7 +196,9 @@ class Spans:
         """Split a span at `offset`. Returns the right part."""
         assert 0 < offset < span.length, f"offset {offset} does not cut {span.length} elements"
         content = span.content
-        right = Span(span.start + offset, span.length - offset, None)
+        right = Span(
+            span.start + offset, span.length - offset, None, span.lefts, span.rights + offset
+        )
         span.length = offset
         if content is not None:
             right.content = content[offset:]
@@ -183,6 +233,8 @@ class Spans:
             if span.content is not None:
                 new.visible += span.length
         leaf.visible -= new.visible
+        leaf.lefts, leaf.rights = _shallowest(leaf.spans)
+        new.lefts, new.rights = _shallowest(new.spans)
         new.before, new.after = leaf, leaf.after
         if leaf.after is not None:
             leaf.after.before = new
@@ -202,4 +254,27 @@ class Spans:
             moved = Branch(parent.children[half:])
             del parent.children[half:]
             parent.visible -= moved.visible
+            parent.lefts, parent.rights = _shallowest(parent.children)
             self._adopt(parent, moved)
+
+
+def _below(node: Leaf | Branch) -> list[Any]:
+    return node.spans if isinstance(node, Leaf) else node.children
+
+
+def _shallowest(nodes: list[Any]) -> tuple[int, int]:
+    return min([node.lefts for node in nodes]), min([node.rights for node in nodes])
+
+
+def _first_within(nodes: list[Any], rights: int) -> Any:
+    for node in nodes:
+        if node.rights <= rights:
+            return node
+    return None
+
+
+def _last_within(nodes: list[Any], lefts: int) -> Any:
+    for node in reversed(nodes):
+        if node.lefts <= lefts:
+            return node
+    return None

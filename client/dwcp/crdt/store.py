@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from dwcp.crdt.document import Document, Received, Rules
-from dwcp.wire.documents import Operation, decode_operation_body
+from dwcp.wire.documents import Operation, decode_operation_header
 
 DOCUMENTS_MAX: Final = 100_000
 
@@ -16,7 +16,7 @@ DOCUMENTS_MAX: Final = 100_000
 def document_of(operation: Operation) -> str | None:
     """Return the name of an operation's document, or None if the operation is malformed."""
     try:
-        return decode_operation_body(operation.body).document
+        return decode_operation_header(operation.body).document
     except msgspec.DecodeError:
         return None
 
@@ -72,9 +72,8 @@ class Store:
 
     def receive(self, operation: Operation) -> Received:
         """Apply an operation to its document. A refused operation never creates a document."""
-        try:
-            name = decode_operation_body(operation.body).document
-        except msgspec.DecodeError:
+        name = document_of(operation)
+        if name is None:
             self.refused_malformed += 1
             return Received("refused", (), "malformed")
         if name in self._documents:

@@ -110,6 +110,7 @@ class Transaction:
         self._heads = tuple(graph.hashes[number] for number in chosen)
         self._references = {self._number: 0}
         self._references |= {number: at + 1 for at, number in enumerate(chosen)}
+        self._numbers = list(self._references)
         self._names: list[bytes] = []
         self._edits: list[Edit | _Run | _Cut] = []
         self._open = True
@@ -239,7 +240,7 @@ class Transaction:
         """Build the part of the operation that the author signs."""
         latest = self._graph.latest(author)
         previous = 0 if latest is None else self._reference(latest)
-        numbers = [number for number in self._references if number != self._number]
+        numbers = self._numbers[1:]
         links = [self._graph.links(number) for number in numbers]
         return OperationBody(
             document,
@@ -255,19 +256,16 @@ class Transaction:
     def _apply(self, edit: Edit) -> None:
         """Apply an edit at once. No operation can be concurrent with it."""
         assert self._open, "the transaction has ended: begin another"
-        names = self._names_by_reference()
-        self._state.check((edit,), names)
-        self._state.apply((edit,), names, frozenset)
+        self._state.check((edit,), self._numbers)
+        self._state.apply((edit,), self._numbers, frozenset)
         self._edits.append(edit)
-
-    def _names_by_reference(self) -> list[int]:
-        return list(self._references)
 
     def _reference(self, number: int) -> int:
         """Return the reference number of an operation. It gets one if it has none yet."""
         known = self._references.get(number)
         if known is None:
             known = self._references[number] = len(self._references)
+            self._numbers.append(number)
             self._names.append(self._graph.hashes[number])
         return known
 

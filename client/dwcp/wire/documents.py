@@ -130,15 +130,14 @@ class Make(Struct, frozen=True, array_like=True, tag="make"):
 Edit = Assign | Increment | Add | Discard | Insert | Delete | Remove | Make
 
 
-class OperationBody(Struct, frozen=True, array_like=True):
-    """The part of an operation that its author signs.
+class OperationHeader(Struct, frozen=True, array_like=True):
+    """The beginning of an operation's body. It can be decoded without building the edits.
 
     - `epoch` is the cluster's epoch as the author knows it, and never lower than that of a
       predecessor.
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and then one more than in `previous`.
     - `lamport` is one more than the highest value among the predecessors.
-    - An operation without edits only merges heads.
     """
 
     document: DocumentName
@@ -148,6 +147,11 @@ class OperationBody(Struct, frozen=True, array_like=True):
     previous: Annotated[int, Meta(ge=0, le=MAX_HEADS + MAX_NAMES)]
     heads: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HEADS)]
     names: Annotated[tuple[Hash, ...], Meta(max_length=MAX_NAMES)]
+
+
+class OperationBody(OperationHeader, frozen=True, array_like=True):
+    """The part of an operation that its author signs. Without edits, it only merges heads."""
+
     edits: Annotated[tuple[Edit, ...], Meta(max_length=MAX_EDITS)]
 
 
@@ -221,6 +225,7 @@ class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
     operations: Annotated[tuple[Operation, ...], Meta(max_length=4096)] = ()
 
 
+_decode_header: Callable[[bytes], OperationHeader] = decoder_of(OperationHeader)
 _decode_body: Callable[[bytes], OperationBody] = decoder_of(OperationBody)
 _decode_operation: Callable[[bytes], Operation] = decoder_of(Operation)
 _decode_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
@@ -241,8 +246,16 @@ def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:
     return scope.signing_bytes("document-receipt", payload)
 
 
+def decode_operation_header(body: bytes) -> OperationHeader:
+    """Decode a body's header. Raises msgspec.DecodeError, which names the invalid field."""
+    return _decode_header(body)
+
+
 def decode_operation_body(body: bytes) -> OperationBody:
-    """Decode the signed body. Raises msgspec.DecodeError, which names the invalid field."""
+    """Decode the signed body. Raises msgspec.DecodeError, which names the invalid field.
+
+    Some bytes take minutes. Use dwcp.crdt.meter.decode_metered for a body that was not validated.
+    """
     return _decode_body(body)
 
 

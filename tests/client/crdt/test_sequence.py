@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from dwcp.crdt import spans
 from dwcp.crdt.sequence import ElementSequence
 
 SESSIONS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "60"))
@@ -123,6 +124,24 @@ def test_spans_read_like_the_tree(seed: int) -> None:
         session.step(operation)
         if operation % 10 == 0:
             session.compare()
+    session.compare()
+
+
+@pytest.mark.parametrize("seed", range(SESSIONS // 3))
+def test_so_do_high_trees_and_images(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Small nodes make the searches for the ends of subtrees cross several levels."""
+    monkeypatch.setattr(spans, "LEAF_SPANS_MAX", 3)
+    monkeypatch.setattr(spans, "FANOUT_MAX", 3)
+    session = Session(seed)
+    for operation in range(80):
+        session.step(operation)
+        for _ in range(2):  # many siblings under the oldest elements
+            parent = session.random.randint(0, min(4, session.sequence.elements))
+            session.insert(operation, parent, right=not parent or session.random.random() < 0.5)
+        if operation % 25 == 0:
+            image = session.sequence.image()
+            session.sequence = ElementSequence("", session.ranks.__getitem__)
+            session.sequence.load(image)
     session.compare()
 
 

@@ -1,0 +1,126 @@
+"""Limits the work of merging one operation.
+
+Work is counted in steps, and only from the operation's bytes. All replicas therefore refuse the
+same operations. A step takes about a microsecond.
+
+Work that depends on what a replica holds cannot be counted like this, so the data types keep it
+small: see `sequence` and `DocumentState.apply`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
+from dwcp.crdt.values import BadValue
+from dwcp.wire.documents import Delete, Insert, OperationBody, decode_operation_body
+
+OPERATION_STEPS_MAX: Final = 400_000
+CONTAINER_STEPS: Final = 3
+"""For an array or a map in the body. Every other MessagePack item is one step."""
+KEY_STEPS: Final = 3
+"""More for each key of a path, because it can create a map."""
+SPAN_STEPS: Final = 10
+"""More for each insertion, each deleted range, and each SPAN_ELEMENTS_MAX elements of a range."""
+
+# The first byte of a MessagePack item says what follows (MessagePack specification, "Formats").
+_SIZES: Final = {
+    **dict.fromkeys((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)), 1),
+    **{0xA0 + length: 1 + length for length in range(32)},
+    0xCB: 9,
+    0xCC: 2,
+    0xCD: 3,
+    0xCE: 5,
+    0xCF: 9,
+    0xD0: 2,
+    0xD1: 3,
+    0xD2: 5,
+    0xD3: 9,
+}
+"""The bytes of an item whose size is fixed."""
+_LENGTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+"""The bytes of the length of a binary or a string."""
+_CONTAINERS: Final = {
+    **{0x80 + count: (True, count, 0) for count in range(16)},
+    **{0x90 + count: (False, count, 0) for count in range(16)},
+    0xDC: (False, 0, 2),
+    0xDD: (False, 0, 4),
+    0xDE: (True, 0, 2),
+    0xDF: (True, 0, 4),
+}
+"""(is a map, number of entries, or else the bytes of that number)."""
+_STRINGS: Final = frozenset((*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB))
+
+
+class OverBudget(ValueError):  # noqa: N818 - named as what it is
+    """The work needs more steps than it may take."""
+
+
+class Meter:
+    """The steps that are left for some work."""
+
+    def __init__(self, steps_max: int) -> None:
+        self.steps_max = self.left = steps_max
+
+    def charge(self, steps: int) -> None:
+        """Spend steps. Raises OverBudget."""
+        self.left -= steps
+        if self.left < 0:
+            raise OverBudget(f"it needs more than {self.steps_max:,} steps")
+
+
+def decode_metered(data: bytes) -> OperationBody:
+    """Decode a body that anybody may have made. Raises DecodeError, BadValue and OverBudget."""
+    meter = Meter(OPERATION_STEPS_MAX)
+    try:
+        meter.charge(_steps_of_items(data))
+    except (IndexError, KeyError):
+        raise msgspec.DecodeError("the body is cut off, or contains more than JSON") from None
+    body = decode_operation_body(data)
+    steps = 0
+    for edit in body.edits:
+        steps += KEY_STEPS * len(edit.path)
+        if isinstance(edit, Insert):
+            steps += SPAN_STEPS
+        elif isinstance(edit, Delete):
+            steps += SPAN_STEPS * sum(1 + count // SPAN_ELEMENTS_MAX for _, _, count in edit.ranges)
+    meter.charge(steps)
+    return body
+
+
+def _steps_of_items(data: bytes) -> int:
+    """Count the steps of all items without building them, and refuse keys that are no strings.
+
+    This must happen before decoding. Python's hashes of other keys can be made to collide, and
+    then one map takes minutes to build, during which no other thread runs.
+    """
+    at = steps = 0
+    left, is_map = 1, False
+    outer: list[tuple[int, bool]] = []
+    while (left or outer) and steps <= OPERATION_STEPS_MAX:
+        if not left:
+            left, is_map = outer.pop()
+            continue
+        first = data[at]
+        if is_map and not left % 2 and first not in _STRINGS:
+            raise BadValue("the keys of a map must be strings")
+        left -= 1
+        if first in _SIZES:
+            at += _SIZES[first]
+            steps += 1
+        elif first in _LENGTHS:
+            start = at + 1 + _LENGTHS[first]
+            at = start + int.from_bytes(data[at + 1 : start])
+            steps += 1
+        else:
+            if left:
+                outer.append((left, is_map))
+            is_map, left, width = _CONTAINERS[first]
+            if width:
+                left = int.from_bytes(data[at + 1 : at + 1 + width])
+            left *= 1 + is_map
+            at += 1 + width
+            steps += CONTAINER_STEPS
+    return steps

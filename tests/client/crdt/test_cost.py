@@ -1,0 +1,232 @@
+"""No operation costs much more than its size. Cost is counted in executed lines, not in time."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from itertools import product
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from client.crdt.costly import (
+    SHAPES,
+    History,
+    T,
+    cuts_of_deleted_text,
+    left_siblings,
+    operation,
+    operations,
+    signed,
+)
+from client.crdt.people import document, signers
+from dwcp.crdt import (
+    BadEdit,
+    Custom,
+    Document,
+    Received,
+    Resolutions,
+    Strategies,
+    ThreeWayMerge,
+    Transaction,
+    conflicts,
+    document_of,
+    meter,
+    show,
+)
+from dwcp.crdt.history import KNOWN_MAX
+from dwcp.crdt.objects import SequenceObject
+from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
+from dwcp.wire.documents import Assign, Delete, Make, Remove
+
+SIZE = 120
+
+
+def lines(work: Callable[[], object]) -> int:
+    """The number of lines of Python that `work` executes."""
+    count, before = 0, sys.gettrace()
+
+    def trace(*_: object) -> Any:
+        nonlocal count
+        count += 1
+        return trace
+
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return count
+
+
+def holding(history: History) -> Document:
+    found = document()
+    for one in operations(history):
+        assert found.receive(one).outcome == "applied"
+    return found
+
+
+def cost_of_last(history: History) -> int:
+    found, last = holding(history[:-1]), operations(history)[-1]
+    count = lines(lambda: found.receive(last))
+    assert last.hash() in found.graph
+    return count
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_four_times_the_size_is_about_four_times_the_work(shape: Callable[[int], History]) -> None:
+    assert cost_of_last(shape(4 * SIZE)) < 6 * cost_of_last(shape(SIZE))
+
+
+def test_deleted_spans_stay_short_enough_to_cut() -> None:
+    found = holding(cuts_of_deleted_text(SIZE)[:1]).state.find(T, "text")
+    assert isinstance(found, SequenceObject)
+    assert max(span.length for span in found.elements._spans) <= SPAN_ELEMENTS_MAX
+
+
+def test_what_was_removed_costs_nothing_any_more() -> None:
+    def removed(size: int) -> History:
+        texts = [Make(("m", str(at)), "text") for at in range(size)]
+        return [[*texts], [Remove(("m",))], [Make(("m", "new"), "lww")], [Remove(("m",))]]
+
+    assert cost_of_last(removed(SIZE)) == cost_of_last(removed(1))
+
+
+class TestBudget:
+    @pytest.mark.parametrize(
+        "edits",
+        [
+            left_siblings(40_000)[0],
+            [Assign(T, "lww", [0] * 500_000)],
+            [Make(("",) * 32, "map")] * 4_000,
+            [Delete(T, "text", ((0, 0, 2**31),))],
+        ],
+        ids=["edits", "values", "paths", "ranges"],
+    )
+    def test_an_operation_over_its_budget_changes_nothing(self, edits: list[Any]) -> None:
+        found = document()
+        assert found.receive(operation(edits)) == Received("refused", (), "budget")
+        assert (found.view(), found.heads) == ({}, [])
+
+    def test_its_author_is_told_at_once(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(meter, "OPERATION_STEPS_MAX", 100)
+        found = document()
+        with pytest.raises(BadEdit, match="use several"), found.edit(signers(1)[0], 0) as edit:
+            edit.set("list", list(range(100)))
+        assert found.view() == {}
+
+    def test_a_long_text_fits(self) -> None:
+        found = document()
+        with found.edit(signers(1)[0], 0) as edit:
+            edit.insert("body", 0, "x" * 1_000_000)
+        with found.edit(signers(1)[0], 0) as edit:
+            edit.delete("body", 1, 999_999)
+        assert found.view() == {"body": "x"}
+
+    def test_keys_whose_hashes_collide_are_never_built(self) -> None:
+        """hash(-1) == hash(-2), so these 32,768 keys would take half a minute."""
+        pairs = (msgspec.msgpack.encode(key) + b"\x01" for key in product((-1, -2), repeat=15))
+        value = msgspec.Raw(b"\xde\x80\x00" + b"".join(pairs))
+        bad = operation([Assign(T, "lww", value)])
+        assert document_of(bad) == "notes"
+        assert document().receive(bad) == Received("refused", (), "edit")
+        with pytest.raises(ValueError, match="must be strings"):
+            meter.decode_metered(bad.body)
+
+    def test_every_kind_of_item_is_measured(self) -> None:
+        numbers = [sign * 2**bits for sign in (1, -1) for bits in (0, 7, 8, 16, 32)]
+        sized = [[kind * size for kind in ("x", [None])] for size in (0, 16, 32, 256, 70_000)]
+        maps = [dict.fromkeys(map(str, range(size)), 1.5) for size in (0, 15, 16)]
+        body = operation([Assign(T, "lww", [numbers, sized, maps, {"k" * 40: True}])]).body
+        assert meter.decode_metered(body).edits[0].path == T
+        assert document().receive(signed(body[:-1])).reason == "malformed"
+
+
+def test_the_version_is_computed_once_however_many_heads_it_has() -> None:
+    found = document()
+    for at in range(SIZE):
+        found.receive(operation([Assign(T, "mv", at)]))
+    found.graph.state()
+    assert lines(found.graph.state) < SIZE
+
+
+class TestConflicts:
+    @staticmethod
+    def many_paths(size: int) -> Document:
+        found = document()
+        for author in (0, 1):
+            edits = [Assign((str(at),), "lww", author) for at in range(size)]
+            found.receive(operation(edits, author=author))
+        return found
+
+    @staticmethod
+    def many_values(size: int) -> Document:
+        """They all replace the last write of a long history."""
+        history: History = [[Assign(T, "lww", {}, (1,) if at else ())] for at in range(size)]
+        found, last = holding(history), operations(history)[-1]
+        for at in range(size):
+            found.receive(operation([Assign(T, "lww", {str(at): 1}, (1,))], [last], size + 1))
+        return found
+
+    @pytest.mark.parametrize("make", [many_paths, many_values])
+    def test_finding_them_is_linear(self, make: Callable[[int], Document]) -> None:
+        small, large = make(20), make(80)
+        assert lines(lambda: list(conflicts(large))) < 6 * lines(lambda: list(conflicts(small)))
+
+    def test_a_merge_over_its_budget_shows_the_last_write(self) -> None:
+        found, resolutions = self.many_values(600), Resolutions(Strategies(ThreeWayMerge()))
+        assert len(show(found, resolutions, 0)["t"]) == 1
+        assert resolutions.effects["ThreeWayMerge"].failed == 1
+
+    def test_a_function_resolves_a_limited_number_of_them(self) -> None:
+        resolutions = Resolutions(Strategies(Custom("sum", sum)))
+        show(self.many_paths(KNOWN_MAX + 5), resolutions, 0)
+        effect = resolutions.effects["sum"]
+        assert (effect.resolved, effect.failed) == (KNOWN_MAX, 5)
+
+
+def edit_at_random(edit: Transaction, random: Random) -> None:
+    for _ in range(random.randint(1, 25)):
+        path = tuple(random.choices("ab", k=random.randint(1, 3)))
+        length, value = edit.length(path, "text"), random.randint(0, 2)
+        kind: Any = random.choice(["or-set", "2p-set"])
+        match random.randrange(8):
+            case 0 | 1:
+                edit.remove(path)
+            case 2:
+                edit.set(path, value, "mv")
+            case 3:
+                edit.increment(path)
+            case 4:
+                edit.add(path, value, kind)
+            case 5:
+                edit.discard(path, value, kind)
+            case 6 if length:
+                edit.delete(path, random.randrange(length))
+            case _:
+                edit.insert(path, random.randint(0, length), random.choice(["x", "yz"]))
+
+
+def everything(found: Document) -> list[Any]:
+    kinds: tuple[Any, ...] = ("mv", "pn-counter", "or-set", "2p-set", "text")
+    paths = [path for depth in (1, 2, 3) for path in product("ab", repeat=depth)]
+    return [found.view(), *(found.get(path, kind) for path in paths for kind in kinds)]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_removing_first_gives_what_the_author_got_edit_by_edit(seed: int) -> None:
+    """Replay one: pytest tests/client/crdt/test_cost.py -k 'removing_first and [SEED]'."""
+    random, pair = Random(seed), (document(), document())
+    for _ in range(5):
+        made = []
+        for found, signer in zip(pair, signers(2), strict=True):
+            with found.edit(signer, 0) as edit:
+                edit.increment("edits")
+                edit_at_random(edit, random)
+            made.append(edit.operation)
+        for found, other in zip(pair, reversed(made), strict=True):
+            assert other is not None
+            assert found.receive(other).outcome == "applied"
+        assert everything(pair[0]) == everything(pair[1])

@@ -1,0 +1,61 @@
+"""A bug in merging one operation loses only that operation, and leaves nothing of it behind."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from client.crdt.costly import operation, text
+from client.crdt.people import rules
+from dwcp.crdt import Document, Received, Refused
+from dwcp.crdt.objects import Counter
+from dwcp.wire.documents import Assign, Increment
+
+UNLUCKY = 13
+FIRST = operation([text("a")])
+POISON = operation([text("b"), Increment(("n",), "g-counter", UNLUCKY)], [FIRST], 2)
+AFTER = operation([Assign(("after",), "lww", 1)], [POISON], 3)
+BESIDE = operation([Assign(("beside",), "lww", 1)], [FIRST], 2, author=1)
+
+
+def plant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Counters fail for one amount, after they have changed."""
+    increment = Counter.increment
+
+    def failing(counter: Counter, number: int, amount: int) -> None:
+        increment(counter, number, amount)
+        if amount == UNLUCKY:
+            raise OverflowError("planted")
+
+    monkeypatch.setattr(Counter, "increment", failing)
+
+
+@pytest.mark.parametrize("order", [(FIRST, POISON), (POISON, FIRST)], ids=["at once", "later"])
+def test_a_failed_operation_is_undone_and_reported_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, order: Any
+) -> None:
+    plant(monkeypatch)
+    failures: list[None] = []
+    found = Document("notes", replace(rules(), on_failure=lambda: failures.append(None)))
+    for one in (*order, AFTER, BESIDE):
+        found.receive(one)
+    assert found.receive(POISON) == Received("refused", (), "internal")
+    assert (found.view(), found.heads) == ({"t": "a", "beside": 1}, [BESIDE.hash()])
+    assert len(failures) == 1
+    assert [record.message for record in caplog.records] == ["document-operation-failed"]
+
+
+def test_a_stored_operation_that_fails_does_not_prevent_loading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    whole = Document("notes", rules())
+    for one in (FIRST, POISON, AFTER, BESIDE):
+        whole.receive(one)
+    plant(monkeypatch)
+    found = Document.restore(whole.dump(), rules())
+    assert found.view() == {"t": "a", "beside": 1}
+    assert (list(found.failed), list(found.held)) == ([POISON.hash()], [AFTER])
+    with pytest.raises(Refused, match="would lack"):
+        whole.material(whole.heads).image()
