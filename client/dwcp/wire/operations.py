@@ -13,6 +13,7 @@ from dwcp.wire.frontiers import (
     FrontierVote,
     FrontierVoted,
 )
+from dwcp.wire.leases import LeaseVote, LeaseVoted
 from dwcp.wire.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
 from dwcp.wire.signing import Count, PublicKey
 from dwcp.wire.strategies import StrategiesGetRequest, StrategiesResponse, StrategiesSetRequest
@@ -124,7 +125,7 @@ class CompactionRequest(Struct, frozen=True, array_like=True, tag="compaction"):
 
 
 class LeaseGrantRequest(Struct, frozen=True, array_like=True, tag="lease_grant"):
-    """Create a lease of `ttl` seconds, measured in agreed time.
+    """Create a lease of `ttl` seconds, which belongs to the client that asks.
 
     With id 0 the store chooses the id.
     """
@@ -271,8 +272,8 @@ KeyOperation = (
     | FrontierGetRequest
 )
 """Operations that the key-value store executes."""
-MemberOperation = NetworkReport | FrontierVote
-MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote})
+MemberOperation = NetworkReport | FrontierVote | LeaseVote
+MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote})
 """Operations that only members send, each alone in its envelope and without a session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | ModeSetRequest | MemberOperation
 
@@ -478,6 +479,7 @@ Result = (
     | ModeSetResponse
     | NetworkReported
     | FrontierVoted
+    | LeaseVoted
     | Failure
     | Deferred
     | EnvelopeFailure

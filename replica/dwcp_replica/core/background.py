@@ -36,6 +36,7 @@ PARTS: Final = {
     "watches": Part("telling clients about changes"),
     "documents": Part("storing and synchronizing documents"),
     "collection": Part("removing old edits from documents"),
+    "leases": Part("voting that leases have expired"),
     "links": Part("measuring the network to the other members"),
     "modes": Part("reporting the network and asking for another protocol"),
     "health": Part("noticing that this member does not commit"),

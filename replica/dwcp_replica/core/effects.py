@@ -431,14 +431,14 @@ class Submit(Struct, frozen=True):
 class Applied(Struct, frozen=True):
     """The state machine has executed entries up to `index`. `state` is its digest at a checkpoint.
 
-    A restart would continue from `saved`, so earlier entries are no longer needed for it. `due_ms`
-    is the agreed time at which the next entry is needed even without client requests.
+    A restart would continue from `saved`, so earlier entries are no longer needed for it. With
+    `has_garbage`, it needs more entries to complete a compaction, even without client requests.
     """
 
     index: int
     state: bytes | None
     saved: int = 0
-    due_ms: int | None = None
+    has_garbage: bool = False
 
 
 class Saved(Struct, frozen=True):

@@ -6,6 +6,7 @@ from typing import Final
 
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.peer import Forward, Status
+from dwcp.wire.quorum import quorum
 from dwcp_replica.core import catchup
 from dwcp_replica.core.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.core.state import Core
@@ -38,6 +39,18 @@ def status(core: Core) -> Status:
         mute=core.mute is not None,
         proven=len(core.evidence),
     )
+
+
+def quorum_silent_ms(core: Core) -> int:
+    """For how long this replica has not heard from a quorum of members that can vote, in ms."""
+    mute = {member for member, said in core.peers.items() if said.mute}
+    heard = [
+        core.now_ms if member == core.me else core.heard_ms.get(member, 0)
+        for member in range(core.n)
+        if member not in mute
+    ]
+    heard_ms = sorted(heard + [0] * len(mute))[-quorum(core.n, core.record.trust)]
+    return max(0, core.now_ms - heard_ms)
 
 
 def forward_waiting(core: Core) -> None:

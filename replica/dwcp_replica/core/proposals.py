@@ -1,8 +1,8 @@
 """Creates entries, and checks those of other leaders.
 
 The same rules apply to both protocols: only requests that a client signed are executed, and the
-agreed time never goes back. An entry is empty only if it is the first of a term, or if the agreed
-time has to advance (empty_entries.py).
+agreed time never goes back. An entry is empty only if it is the first of a term, or if a compaction
+needs it (empty_entries.py).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dwcp_replica.core.state import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_B
 
 def may_have_batch(core: Core) -> bool:
     """False if `next_batch` would find nothing. A quick check, since it runs after each event."""
-    return core.due_ms is not None or core.switch_wanted is not None or core.pool.has_unproposed
+    return core.has_garbage or core.switch_wanted is not None or core.pool.has_unproposed
 
 
 def next_batch(core: Core) -> Batch | None:
@@ -90,7 +90,7 @@ def is_skewed(core: Core, stamp_ms: int) -> bool:
     """True if an entry's timestamp is too far from this replica's clock.
 
     A timestamp in the future may repeat that of the entry before, because the agreed time cannot go
-    back. An old one may not, or a liar could stop the agreed time, and no lease would expire.
+    back. An old one may not, or a liar could stop the agreed time, and no session would expire.
     """
     limit_ms = core.record.parameters.max_clock_skew_ms
     latest_ms = max(core.wall_ms + limit_ms, core.log.stamp_ms)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, EpochBound, Records
 from dwcp.wire.peer import (
     Append,
@@ -226,6 +227,15 @@ class Replica:
         """How many requests wait to become final."""
         return len(self._core.pool)
 
+    def unordered(self) -> list[Envelope]:
+        """The waiting requests that are not in the log."""
+        return self._core.pool.waiting(len(self._core.pool))
+
+    @property
+    def quorum_silent_ms(self) -> int:
+        """For how long this replica has not heard from a quorum (peers.quorum_silent_ms)."""
+        return peers.quorum_silent_ms(self._core)
+
     def standing(self) -> Standing:
         """The status of this replica."""
         core = self._core
@@ -281,8 +291,8 @@ class Replica:
                 has_state = core.transfer is None and not core.stateless
                 if has_state and core.pool.add(envelope, core.now_ms) and not self._is_idle:
                     self._driver.submitted(core, envelope)
-            case Applied(index, state, saved, due_ms):
-                core.due_ms = due_ms
+            case Applied(index, state, saved, has_garbage):
+                core.has_garbage = has_garbage
                 self._applied(index, state, saved)
             case Saved() | TransferBegun() | Restored():
                 self._about_state(event)

@@ -537,11 +537,11 @@ class Engine:
                 self._begin_next()
             if index % self._store.record.parameters.checkpoint_interval == 0:
                 state = self._checkpoints.checkpoint()
-                due_ms = self._store.next_due_ms
-                self.inbox.put(Applied(index, state, self._checkpoints.saved, due_ms))
+                has_garbage = self._store.has_garbage
+                self.inbox.put(Applied(index, state, self._checkpoints.saved, has_garbage))
             elif entry is entries[-1]:
-                due_ms = self._store.next_due_ms
-                self.inbox.put(Applied(index, None, self._checkpoints.saved, due_ms))
+                has_garbage = self._store.has_garbage
+                self.inbox.put(Applied(index, None, self._checkpoints.saved, has_garbage))
             if time.monotonic() - since_s > EXECUTE_S_MAX:
                 await asyncio.sleep(0)
                 since_s = time.monotonic()

@@ -19,18 +19,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-import msgspec
-
 from dwcp.crdt import Document, Operation, Refused
 from dwcp.crdt.frontier import candidate, strands
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import Marks
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.frontiers import FRONTIER_HEADS_MAX, Frontier, FrontierVote, image_digest
 from dwcp.wire.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.store import KeyStore
+from dwcp_replica.store.member_operations import member_envelope
 
 LOOK_S: Final = 5.0
 WORTH_OPERATIONS: Final = 256
@@ -193,12 +192,8 @@ class FrontierVoter:
             return
         self._voted[document] = wanted, now_s
         self._stamp_ms = max(int(time.time() * 1000), self._stamp_ms + 1)
-        body = msgspec.msgpack.encode(
-            EnvelopeBody(0, 0, 0, (FrontierVote(self._stamp_ms, document, wanted),))
-        )
-        signer = self._signer()
-        sig = signer.sign(envelope_signing_bytes(self._genesis, body))
-        self._submit(Envelope(signer.public_key, body, sig))
+        vote = FrontierVote(self._stamp_ms, document, wanted)
+        self._submit(member_envelope(self._genesis, self._signer(), vote))
 
     async def _draw(self, document: Document, heads: Sequence[bytes]) -> bytes:
         """Compute the image at these heads, without blocking other work."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -72,6 +73,7 @@ from dwcp_replica.node.signatures import SignatureGate
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
+from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans
@@ -162,6 +164,7 @@ class RunningReplica:
         self._set_up_documents(found, signer)
         self._set_up_network(found, signer, features)
         self._set_up_proofs()
+        self._lease_voter = LeaseVoter(genesis.hash(), found.core, store)
 
     def _set_up_proofs(self) -> None:
         """Load the saved proofs, and add those that reached only the log before a crash."""
@@ -251,10 +254,18 @@ class RunningReplica:
             ("watches", self.admission.pulls.run),
             *(("documents", work) for work in self.documents.parts()),
             ("collection", self.frontier_voter.run),
+            ("leases", self._vote_on_leases),
             *self.modes.parts(),
             ("health", self.pulse.watch),
         ]
         return [self.supervisor.start(group, *part) for part in parts]
+
+    async def _vote_on_leases(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_MS / 1000)
+            vote = self._lease_voter.poll(int(time.monotonic() * 1000), self.signer)
+            if vote is not None:
+                self._submit(vote)
 
     def _key_store(self) -> KeyStore | None:
         """The store with the documents' agreed settings; None during a state transfer."""

@@ -70,6 +70,7 @@ class Setting:
     answer_ms_max: int | None = None
     clients: int | None = None
     think_ms: int | None = None
+    leases: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -97,6 +98,7 @@ class Setting:
             reads_ask_all=self.reads_ask_all,
             changes_max=self.changes_max,
             quiet=self.quiet,
+            leases=self.leases,
             answer_ms_max=self.answer_ms_max,
         )
         assert scenario.is_bearable, "more liars than f"

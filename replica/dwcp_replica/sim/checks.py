@@ -42,6 +42,7 @@ from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.state import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.sim.client import Call
 from dwcp_replica.sim.host import Host
+from dwcp_replica.sim.leases import LeaseTimes
 from dwcp_replica.sim.ledger import BrokenPromiseError
 from dwcp_replica.sim.linear import key_histories, key_step, linearizable
 from dwcp_replica.sim.memory import KEPT_BYTES_MAX, kept_bytes
@@ -69,6 +70,8 @@ class Checker:
         self.transfers = 0
         self.leaders: set[tuple[int, int]] = set()
         """The (epoch, view) of each leader, except the first one of each epoch."""
+        self.leases = LeaseTimes(max(machine.drift for machine in scenario.machines))
+        self._has_leases = scenario.leases
         self._liars = frozenset(scenario.liars)
         self._faulty = scenario.faulty if scenario.trust == "Byzantine" else frozenset[int]()
         self._interval = scenario.interval
@@ -229,13 +232,15 @@ class Checker:
                 self._follow(host)
             self._final(host, index, hash_, self._epoch_of(index))
             self._once(host, index, outcomes)
+            if self._has_leases and (fault := self.leases.executed(host)) is not None:
+                self._fail(host, f"lease: {fault}")
         if self.chain.setdefault(index, hash_) != hash_:
             self._fail(host, f"agreement: executed another entry than others at {index}")
         self._starts(host, index)
         if self._outcomes.setdefault(index, outcomes) != outcomes:
             self._fail(host, f"agreement: has other results than others at {index}")
         for outcome in outcomes:
-            if outcome.request not in self.submitted:
+            if outcome.request not in self.submitted and outcome.client not in self._who:
                 self._fail(host, f"validity: executed at {index} what no client sent")
 
     def _epoch_of(self, index: int) -> int:
@@ -250,7 +255,7 @@ class Checker:
         """
         for outcome in outcomes:
             refused = any(isinstance(r, EnvelopeFailure) for r in decode_results(outcome.results))
-            if outcome.duplicate or refused:
+            if outcome.duplicate or refused or outcome.client in self._who:
                 continue
             first = self._places.get(outcome.request)
             if first is not None:

@@ -69,6 +69,7 @@ from dwcp_replica.sim.process import Process
 from dwcp_replica.sim.world import Machine, World
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
@@ -185,6 +186,7 @@ class Host:
         self.store.enter(self.core.standing().record)
         self.checkpoints.stable(self.core.stable_index)
         self._saving = None
+        self.lease_voter = LeaseVoter(self.genesis.hash(), self.core, self.store)
         self._enter(self.core.record.epoch)
         if self.liar is not None:
             self.liar.possess(self.core)
@@ -320,6 +322,11 @@ class Host:
             signed = signed_refusal(rejected, self.scope, self.signer, envelope.sig)
             self._send_to_client(envelope.client, signed)
         # A busy member does not answer here. The client repeats its request anyway.
+
+    def vote_on_leases(self) -> None:
+        """Vote on the leases that have expired by this machine's clock."""
+        if self.up and (vote := self.lease_voter.poll(self.clock_ms, self.signer)) is not None:
+            self.feed(Submit(vote))
 
     def query(self, query: Query) -> None:
         """A client's fast read arrives."""
@@ -463,7 +470,7 @@ class Host:
         if index % self.store.record.parameters.checkpoint_interval == 0:
             state = self.checkpoints.checkpoint()
             self.observer.digested(self, index, state)
-        self.feed(Applied(index, state, self.checkpoints.saved, self.store.next_due_ms))
+        self.feed(Applied(index, state, self.checkpoints.saved, self.store.has_garbage))
 
     def _stable(self, index: int) -> None:
         self.checkpoints.stable(index)

@@ -28,6 +28,7 @@ from dwcp_replica.sim.checks import Checker, Violation
 from dwcp_replica.sim.client import Call, SimClient
 from dwcp_replica.sim.crypto import KeyRing
 from dwcp_replica.sim.host import Host
+from dwcp_replica.sim.leases import VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
 from dwcp_replica.sim.liar import Context, Liar
 from dwcp_replica.sim.reads import MemberReads
 from dwcp_replica.sim.registry import FORGETFUL, HOARD, LIARS, TWINS
@@ -86,8 +87,9 @@ class Simulation:
         self._faults_over = False
         self._last_fault_ms = 0
         dice = self._dice("keys")
+        client_count = scenario.clients + scenario.leases
         signers = [self._keys.signer(dice.randbytes(32)) for _ in range(self.n)]
-        clients = [self._keys.signer(dice.randbytes(32)) for _ in range(scenario.clients)]
+        clients = [self._keys.signer(dice.randbytes(32)) for _ in range(client_count)]
         self.genesis = self._genesis(dice.randbytes(16), signers, clients)
         self.hosts = [self._host(m, signers[m], side=0) for m in range(self.n)]
         self.twins = [
@@ -103,6 +105,9 @@ class Simulation:
         self._key_dice = dice
         self.admin = Admin(self.world, self.genesis, clients[0], self.all_hosts)
         self.clients = [self._client(i, signer) for i, signer in enumerate(clients)]
+        if scenario.leases:
+            self.clients[-1].workload = LeaseWorkload(self._dice("leases"))
+            keep_voting(self.world, self.all_hosts, liars_vote=scenario.seed % 3 > 0)
 
     def run(self) -> Report:
         """Simulate the faults, end them, and check all guarantees."""
@@ -121,7 +126,7 @@ class Simulation:
         if not self.world.run(began_ms + LIVENESS_MS, self._settled):
             raise Violation(f"liveness: {self._stuck()}")
         self._steady()
-        calls = [call for client in self.clients for call in client.calls]
+        calls = [call for client in self.clients[: self.scenario.clients] for call in client.calls]
         self._prompt(calls)
         self.checker.history(calls)
         self._same_state()
@@ -210,6 +215,8 @@ class Simulation:
         if name is None:
             return None
         context = self.context(me, signer, side)
+        if name == VOTE_CENSOR:
+            return VoteCensor(context)
         return Twin(context, side) if name == TWINS else LIARS[name](context)
 
     def _client(self, number: int, signer: Signer) -> SimClient:
@@ -414,7 +421,7 @@ class Simulation:
     def _settled(self) -> bool:
         if not self.admin.done or not all(client.done for client in self.clients):
             return False
-        if self._leaving():
+        if self._leaving() or not self.checker.leases.all_ended:
             return False
         honest = self._honest()
         if len({host.store.applied_index for host in honest}) != 1:
@@ -454,6 +461,7 @@ class Simulation:
     def _stuck(self) -> str:
         standings = [_describe(host) for host in self.hosts if not host.gone]
         left = [f"{c.name} waits for {c.waiting}" for c in self.clients]
+        left += [] if self.checker.leases.all_ended else ["a lease does not end"]
         left += [f"{host.name} cannot retire" for host in self._leaving()]
         return (
             f"not settled at {self.world.now_ms} ms, after {self.world.steps} steps: "
@@ -464,7 +472,7 @@ class Simulation:
         return Report(
             seed=self.scenario.seed,
             n=self.n,
-            operations=sum(len(client.calls) for client in self.clients),
+            operations=sum(len(client.calls) for client in self.clients[: self.scenario.clients]),
             executed=max(self.checker.chain, default=0),
             views=self.checker.views,
             crashes=self.crashes,

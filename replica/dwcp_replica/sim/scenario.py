@@ -16,6 +16,8 @@ from dwcp_replica.sim.limits import REQUEST_BYTES_MAX
 from dwcp_replica.sim.registry import LIARS_OF
 from dwcp_replica.sim.world import Link, Machine
 
+LEASED: Final = 0.1
+"""The share of runs with leases."""
 FAULTS_MS: Final = 2500
 """All faults begin before this virtual time. Afterwards, only the liars continue."""
 RAFT_SHARE: Final = 0.4
@@ -251,6 +253,8 @@ class Scenario:
     """The clients watch all keys and compact the history."""
     answer_ms_max: int | None = None
     """The maximum time of an operation. None: until the end of the run."""
+    leases: bool = False
+    """One more client grants and renews leases (leases.py)."""
 
     @property
     def faulty(self) -> frozenset[int]:
@@ -321,6 +325,7 @@ def derive(
         value_bytes_max=Random(f"{seed}/values").choice((0, VALUE_BYTES_MAX, VALUE_BYTES_MAX)),
         quiet=_quiet(Random(f"{seed}/quiet")),
         watching=Random(f"{seed}/watching").random() < WATCHED,
+        leases=Random(f"{seed}/leases").random() < LEASED,
     )
 
 
@@ -333,7 +338,7 @@ def short(seed: int) -> Scenario:
     """A short run: 4 members with PBFT, and a single fault."""
     scenario = derive(seed, 4, protocol="pbft")
     faults = scenario.faults[:1]
-    return replace(scenario, liars={}, faults=faults, quiet=(0, 0), watching=False)
+    return replace(scenario, liars={}, faults=faults, quiet=(0, 0), watching=False, leases=False)
 
 
 def _liars(

@@ -40,8 +40,10 @@ def too_large(answer_bytes_max: int) -> Failure:
     )
 
 
-def too_many_leases(leases_max: int) -> Failure:
-    """The maximum number of leases is reached."""
+def too_many_leases(owned: int) -> Failure:
+    """The leases that all clients share are taken, and so is this client's reserve."""
     return Failure(
-        8, f"the limit of {leases_max} leases is reached: revoke some, or share one among keys"
+        8,
+        f"the limit of leases is reached, and this client has {owned} of them: revoke some, or "
+        "share one among keys",
     )

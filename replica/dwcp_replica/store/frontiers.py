@@ -16,6 +16,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import digest
 from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
+from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
 VOTES_MAX: Final = 64
@@ -69,7 +70,7 @@ class FrontierTable:
         data = self._records.get(VOTES + member)
         if data is None or vote.stamp_ms > _decode_votes(data).stamp_ms:
             return None
-        return Failure(9, "a later vote of this member was already counted: send a new one")
+        return STALE_VOTE
 
     def vote(
         self, member: bytes, vote: FrontierVote, record: EpochRecord

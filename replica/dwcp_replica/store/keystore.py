@@ -80,15 +80,11 @@ _decode_head = decoder(KeyHead)
 class KeyLimits:
     """Limits of the store. All replicas must use the same values.
 
-    `service_gap_ms`: if the next entry comes this much later than a lease should have ended, there
-    was an outage, and all leases get their full time again.
-
     `operation_budget`: the work that one operation may do, see meter.py.
     """
 
     quota_bytes: int = 2 * 1024**3
     leases: int = 131_072
-    service_gap_ms: int = 3000
     operation_budget: int = 150_000
 
 
@@ -105,10 +101,10 @@ class KeyStore:
         data = records.get(KEY_HEAD)
         head = KeyHead() if data is None else _decode_head(data)
         self.keys = Mvcc(self._records, head, limits.quota_bytes)
-        self.leases = Leases(self.keys, self._records, limits.leases, limits.service_gap_ms)
+        self.leases = Leases(self.keys, self._records, limits.leases)
         self._transactions = Transactions(self.keys)
         self.meter = self.keys.meter
-        self.access = AccessTable(self._records, self.leases.attached, self.meter)
+        self.access = AccessTable(self._records, self.leases, self.meter)
         self._accounts = AccountTable(self._records)
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
@@ -133,7 +129,6 @@ class KeyStore:
         self.keys.undone(head, restored)
         del self._documents[documents:]
         if restored:
-            self.leases.forget()
             self.access.forget()
 
     def take_documents(self) -> list[DocumentRequest]:
@@ -149,15 +144,11 @@ class KeyStore:
         """The newest revision."""
         return self.keys.head.revision
 
-    def advance(self, before_ms: int, stamp_ms: int) -> None:
-        """Begin an entry: set the agreed time, end expired leases, delete compacted events."""
-        self.leases.advance(before_ms, stamp_ms)
+    def advance(self, stamp_ms: int) -> None:
+        """Begin an entry: set the agreed time, and delete compacted events."""
+        self.leases.stamp_ms = stamp_ms
         self.keys.collect(EVENTS_PER_ENTRY)
         self.keys.recover_space()
-
-    def resume(self, stamp_ms: int) -> None:
-        """Set the agreed time after a restart."""
-        self.leases.resume(stamp_ms)
 
     def save(self) -> None:
         """End an entry."""
@@ -165,10 +156,6 @@ class KeyStore:
         if data != self._saved:
             self._records.set(KEY_HEAD, data)
             self._saved = data
-
-    def next_due_ms(self, stamp_ms: int) -> int | None:
-        """The agreed time at which an entry is needed even without client requests, or None."""
-        return stamp_ms if self.keys.has_garbage else self.leases.next_due_ms()
 
     def put_run(
         self, operations: Sequence[Operation], start: int, client: bytes, budget: int = UNLIMITED
@@ -286,7 +273,7 @@ class KeyStore:
             ):
                 return self._execute_document(operation)
             case _:
-                return self._execute_lease(operation, answer_bytes_max)
+                return self._execute_lease(operation, answer_bytes_max, client)
 
     def _execute_access(
         self,
@@ -334,11 +321,12 @@ class KeyStore:
         | LeaseTimeToLiveRequest
         | LeaseLeasesRequest,
         answer_bytes_max: int,
+        client: bytes,
     ) -> Result:
         self.meter.charge(WRITE_UNITS)
         match operation:
             case LeaseGrantRequest():
-                return self.leases.grant(operation)
+                return self.leases.grant(operation, client)
             case LeaseRevokeRequest():
                 with self.meter.exempt():
                     return self.leases.revoke(operation)

@@ -6,7 +6,9 @@
     13  revision, place in it        Event: one change of a key, and its value before
     13  ff, number of the block      up to 32 small events, see event_log.py
     14  lease id                     Lease
-    15  deadline, lease id           (nothing): leases sorted by deadline
+    15  00, number of a renewal      the id of the lease, while this is its latest renewal
+    15  01, client key               the number of leases that the client owns
+    15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
     17  client key                   Access: a client's permissions
     18  (nothing)                    settings for documents
@@ -44,7 +46,9 @@ LIVE: Final = b"\x11"
 DEAD: Final = b"\x12"
 EVENT: Final = EVENT_KIND
 LEASE: Final = b"\x14"
-DUE: Final = b"\x15"
+RENEWAL: Final = b"\x15\x00"
+OWNED: Final = b"\x15\x01"
+VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
@@ -100,10 +104,29 @@ class Event(Struct, frozen=True, array_like=True):
 
 
 class Lease(Struct, frozen=True, array_like=True):
-    """A lease of `ttl` seconds, which ends at the agreed time `deadline_ms`."""
+    """A lease of `ttl` seconds, which the client `owner` has granted.
+
+    `renewal` is the number of its latest renewal, or of its grant, and `stamp_ms` is the agreed
+    time of that. `votes` has, by member, the sequence of its latest vote on this renewal, and True
+    if the lease has expired or False if half of its time has passed.
+    """
 
     ttl: int
-    deadline_ms: int
+    owner: bytes
+    renewal: int
+    stamp_ms: int
+    votes: dict[bytes, tuple[int, bool]]
+
+
+class Voter(Struct, frozen=True, array_like=True):
+    """`sequence` and `first` of a member's latest LeaseVote.
+
+    `since_ms` is the agreed time at which it last gave all leases their full time.
+    """
+
+    sequence: int
+    first: int
+    since_ms: int
 
 
 class KeyHead(Struct, array_like=True):
@@ -112,8 +135,7 @@ class KeyHead(Struct, array_like=True):
     - `compacted` is the last compacted revision, or -1. Events below `collected` have been deleted.
     - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
       raised.
-    - `restarted_ms` is the time of the last outage. Leases granted or renewed before then get their
-      full time from there.
+    - `renewals` counts the grants and renewals of leases.
     """
 
     revision: int = 1
@@ -125,7 +147,7 @@ class KeyHead(Struct, array_like=True):
     raised: tuple[str, ...] = ()
     leases: int = 0
     leases_granted: int = 0
-    restarted_ms: int = 0
+    renewals: int = 0
 
 
 _Shape = TypeVar("_Shape")

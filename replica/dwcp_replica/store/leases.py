@@ -1,24 +1,27 @@
 """Leases: when a lease ends, the keys attached to it are deleted.
 
-A lease ends at a time on which the cluster agrees, its deadline. Each log entry has a timestamp.
-When an entry's timestamp has reached the deadline, every replica revokes the lease before it
-executes the entry. The replicas' own clocks don't matter. If no client sends requests, the primary
-asks `next_due_ms` when to propose an empty entry.
+*The end.* A lease ends when f+1 members have voted that its time has passed since its latest
+renewal (dwcp.wire.leases; lease_voter.py decides when). At least one of them is honest, so a liar
+cannot end a lease early. The honest members are enough, so it cannot keep one either. Under Crash
+trust, one vote is enough. Votes are stored in the lease, one for each member, and a renewal deletes
+them.
 
-To limit the cost of an entry, it ends at most LEASES_PER_ENTRY leases. The others count as ended,
-too, and are deleted soon after.
+*The remaining time.* All members must give the same answer, so none can read its clock. The answer
+is estimated from the entries' timestamps, which a leader can shift. Members therefore also vote
+when half of the time has passed, and the estimate must lie in the half that their votes show.
 
-*After an outage.* While the cluster is down, clients cannot renew their leases. If a lease expired
-after the previous entry, and the next entry comes more than `service_gap_ms` later, there was an
-outage. All leases then get their full time again. etcd does the same when it has a new leader.
+*Fair share.* An eighth of all leases is reserved, in equal parts for each client.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from hashlib import sha256
-from itertools import islice
 from typing import Final
 
+from msgspec import structs
+
+from dwcp.wire.leases import LeaseVote, LeaseVoted
 from dwcp.wire.operations import (
     Failure,
     LeaseGrantRequest,
@@ -31,12 +34,17 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from dwcp.wire.quorum import liars
+from dwcp.wire.records import EpochRecord
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import (
     ATTACHED,
-    DUE,
     LEASE,
+    OWNED,
+    RENEWAL,
+    VOTERS,
     Lease,
+    Voter,
     after,
     decoder,
     encode,
@@ -45,125 +53,168 @@ from dwcp_replica.store.layout import (
     unsigned,
 )
 from dwcp_replica.store.mvcc import Mvcc
+from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
 TTL_MIN: Final = 2
 """In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
 TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
-LEASES_PER_ENTRY: Final = 256
-KEYS_PER_ENTRY: Final = 4096
-"""After an entry has deleted this many keys, further expired leases wait for the next entry."""
+KEYS_PER_VOTE: Final = 4096
+"""After a vote has deleted this many keys, the rest of it is ignored. The member repeats that."""
 ID_OVERHEAD_BYTES: Final = 9
+_RESERVED_PART: Final = 8
+
+Voters = dict[bytes, Voter]
+"""By the members' public keys."""
 
 _decode_lease = decoder(Lease)
+_decode_voters = decoder(Voters)
+
+
+def vote_of(member: bytes, lease: Lease, voters: Voters) -> bool | None:
+    """A member's vote on a lease: True if expired, False if halfway, None if no vote counts."""
+    sequence, expired = lease.votes.get(member, (0, False))
+    voter = voters.get(member)
+    return expired if voter is not None and sequence >= max(voter.first, 1) else None
 
 
 class Leases:
     """All leases. The caller ends the revision that a revocation creates."""
 
-    def __init__(
-        self, keys: Mvcc, records: UndoRecords, leases_max: int, service_gap_ms: int
-    ) -> None:
+    def __init__(self, keys: Mvcc, records: UndoRecords, leases_max: int) -> None:
         self._keys = keys
         self._records = records
         self._leases_max = leases_max
-        self._service_gap_ms = service_gap_ms
-        self._stamp_ms = 0
-        self._next_due: tuple[int | None] | None = None
-        """The cached answer of `next_due_ms`, in a tuple. None after a lease has changed."""
+        self.stamp_ms = 0
+        """The agreed time. It only serves to estimate the remaining time."""
+        self._members: tuple[bytes, ...] = (b"",)
+        self._needed = self._clients = 1
 
-    def advance(self, before_ms: int, stamp_ms: int) -> None:
-        """Set the agreed time, and end a limited number of expired leases."""
-        self._stamp_ms = stamp_ms
-        due_ms = self.next_due_ms()
-        if due_ms is None or due_ms > stamp_ms:
-            return
-        if before_ms < due_ms < stamp_ms - self._service_gap_ms:
-            self._keys.head.restarted_ms = stamp_ms
-        deleted = 0
-        low, high = DUE, DUE + number(stamp_ms + 1)
-        for key, _ in list(islice(self._records.scan(low, high), LEASES_PER_ENTRY)):
-            if deleted >= KEYS_PER_ENTRY:
-                return
-            self._remove_due(key)
-            id_ = unsigned(key[9:])
-            lease = self._get(id_)
-            assert lease is not None, "what is due exists"
-            if (deadline_ms := self._deadline_ms(lease)) > stamp_ms:
-                self._put(id_, Lease(lease.ttl, deadline_ms))
-            else:
-                deleted += self._end(id_)
+    def enter(self, record: EpochRecord) -> None:
+        """Start an epoch: from now on, only the votes of its members count."""
+        self._members = tuple(member.identity for member in record.members)
+        self._needed = liars(len(record.members), record.trust) + 1
+        self._clients = max(1, len(record.clients))
 
-    def resume(self, stamp_ms: int) -> None:
-        """Set the agreed time after a restart."""
-        self._stamp_ms = stamp_ms
+    # --- operations of clients ----------------------------------------------------------------
 
-    def next_due_ms(self) -> int | None:
-        """The agreed time at which the next lease may end, or None."""
-        if self._next_due is None:  # cached: every entry asks, and few entries change the answer
-            first = next(self._records.scan(DUE, after(DUE)), None)
-            self._next_due = (None if first is None else int.from_bytes(first[0][1:9], "big"),)
-        return self._next_due[0]
-
-    # --- operations ------------------------------------------------------------------------
-
-    def grant(self, request: LeaseGrantRequest) -> LeaseGrantResponse | Failure:
-        """Create a lease."""
-        head = self._keys.head
+    def grant(self, request: LeaseGrantRequest, client: bytes) -> LeaseGrantResponse | Failure:
+        """Create a lease that belongs to `client`."""
         if request.ttl > TTL_MAX:
             return failures.TTL_TOO_LARGE
-        if request.id and self._get(request.id) is not None:
+        if request.id and self.get(request.id) is not None:
             return failures.LEASE_EXISTS
         if self._keys.refuses(0):
             return failures.NO_SPACE
-        if head.leases >= self._leases_max:
-            return failures.too_many_leases(self._leases_max)
+        reserved, owned = self._leases_max // _RESERVED_PART, self._owned(client)
+        has_reserve = owned < reserved // self._clients
+        if self._keys.head.leases >= self._leases_max - (0 if has_reserve else reserved):
+            return failures.too_many_leases(owned)
         id_ = request.id or self._choose_id()
         ttl = max(request.ttl, TTL_MIN)
-        self._put(id_, Lease(ttl, self._stamp_ms + ttl * 1000))
-        head.leases += 1
+        self._renew(id_, ttl, client)
+        self._count(client, 1)
         return LeaseGrantResponse(id_, ttl)
 
     def revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse | Failure:
         """End a lease and delete its keys."""
-        lease = self._get(request.id)
+        lease = self.get(request.id)
         if lease is None:
             return failures.LEASE_NOT_FOUND
-        self._remove_due(DUE + number(lease.deadline_ms) + signed(request.id))
-        return LeaseRevokeResponse(self._end(request.id))
+        return LeaseRevokeResponse(self._end(request.id, lease))
 
     def keep_alive(self, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
         """Renew a lease for its full time."""
-        lease = self._alive(request.id)
+        lease = self.get(request.id)
         if lease is None:
             return LeaseKeepAliveResponse(request.id)
-        self._remove_due(DUE + number(lease.deadline_ms) + signed(request.id))
-        self._put(request.id, Lease(lease.ttl, self._stamp_ms + lease.ttl * 1000))
+        self._records.remove(RENEWAL + number(lease.renewal))
+        self._renew(request.id, lease.ttl, lease.owner)
         return LeaseKeepAliveResponse(request.id, lease.ttl)
 
     def time_to_live(
         self, request: LeaseTimeToLiveRequest, answer_bytes_max: int
     ) -> LeaseTimeToLiveResponse | Failure:
         """Return a lease's remaining time, rounded up to seconds, and its keys if requested."""
-        lease = self._alive(request.id)
+        lease = self.get(request.id)
         if lease is None:
             return LeaseTimeToLiveResponse(request.id)
         keys = self.attached(request.id) if request.keys else ()
         if sum(map(len, keys)) > answer_bytes_max:
             return failures.too_large(answer_bytes_max)
-        left_ms = self._deadline_ms(lease) - self._stamp_ms
-        return LeaseTimeToLiveResponse(request.id, -(-left_ms // 1000), lease.ttl, keys)
+        voters = self.voters()
+        left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
+        left_s = -(-left_ms[self._needed - 1] // 1000)
+        return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 
     def list(self, answer_bytes_max: int) -> LeaseLeasesResponse | Failure:
-        """List the ids of all leases."""
+        """List the ids of all leases, in the order in which they are expected to end."""
         if self._keys.head.leases * ID_OVERHEAD_BYTES > answer_bytes_max:
             return failures.too_large(answer_bytes_max)
-        now = DUE + number(self._stamp_ms + 1)
-        due = (unsigned(key[9:]) for key, _ in self._records.scan(DUE, now))
-        still = tuple(id_ for id_ in due if self._alive(id_) is not None)
-        later = (unsigned(key[9:]) for key, _ in self._records.scan(now, after(DUE)))
-        return LeaseLeasesResponse((*still, *later))
+        found = (
+            (key, _decode_lease(data)) for key, data in self._records.scan(LEASE, after(LEASE))
+        )
+        order = sorted((lease.stamp_ms + lease.ttl * 1000, key) for key, lease in found)
+        return LeaseLeasesResponse(tuple(unsigned(key[1:]) for _, key in order))
+
+    # --- votes of members ---------------------------------------------------------------------
+
+    def stale(self, member: bytes, vote: LeaseVote) -> Failure | None:
+        """Check whether the member has sent a newer vote. Returns None if this vote may count."""
+        voter = self.voters().get(member)
+        return STALE_VOTE if vote.sequence <= (voter.sequence if voter else 0) else None
+
+    def vote(self, member: bytes, vote: LeaseVote) -> LeaseVoted | Failure:
+        """Count a member's vote, and end the leases that have enough votes, one per revision."""
+        if (failure := self.stale(member, vote)) is not None:
+            return failure
+        voters = {key: voter for key, voter in self.voters().items() if key in self._members}
+        before = voters.get(member)
+        if before is None or before.first != vote.first:
+            before = Voter(0, vote.first, max(0, self.stamp_ms - vote.running_ms))
+        voters[member] = structs.replace(before, sequence=vote.sequence)
+        self._records.set(VOTERS, encode(voters))
+        deleted = 0
+        for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
+            for id_, lease in filter(None, map(self.renewed_by, dict.fromkeys(renewals))):
+                if deleted >= KEYS_PER_VOTE:
+                    break
+                votes = {key: one for key, one in lease.votes.items() if key in voters}
+                votes[member] = (vote.sequence, expired)
+                voted = structs.replace(lease, votes=votes)
+                if self.has_enough_votes(voted, voters):
+                    deleted += self._end(id_, lease)
+                elif vote_of(member, lease, voters) != expired:
+                    self._records.set(LEASE + signed(id_), encode(voted))
+        return LeaseVoted()
+
+    def has_enough_votes(self, lease: Lease, voters: Voters) -> bool:
+        """True if enough current members have voted that the lease has expired."""
+        return sum(bool(vote_of(key, lease, voters)) for key in self._members) >= self._needed
+
+    def voters(self) -> Voters:
+        """The members that have voted."""
+        data = self._records.get(VOTERS)
+        return {} if data is None else _decode_voters(data)
+
+    # --- looking up ---------------------------------------------------------------------------
+
+    def get(self, id_: int) -> Lease | None:
+        """Return a lease, or None."""
+        data = self._records.get(LEASE + signed(id_))
+        return None if data is None else _decode_lease(data)
+
+    def renewed_by(self, renewal: int) -> tuple[int, Lease] | None:
+        """Return the lease whose latest renewal has this number, with its id, or None."""
+        data = self._records.get(RENEWAL + number(renewal))
+        lease = None if data is None else self.get(unsigned(data))
+        return None if data is None or lease is None else (unsigned(data), lease)
+
+    def renewals(self, above: int = 0) -> Iterator[int]:
+        """The numbers of all leases' latest renewals that are higher than `above`, ascending."""
+        found = self._records.keys(RENEWAL + number(above + 1), after(RENEWAL))
+        return (int.from_bytes(key[len(RENEWAL) :], "big") for key in found)
 
     def attached(self, id_: int) -> tuple[bytes, ...]:
         """The keys that belong to a lease."""
@@ -174,47 +225,42 @@ class Leases:
             keys.append(key[9:])
         return tuple(keys)
 
-    def forget(self) -> None:
-        """Drop what was derived from the records, because changes were undone."""
-        self._next_due = None
-
     # --- inside -------------------------------------------------------------------------------
 
-    def _get(self, id_: int) -> Lease | None:
-        data = self._records.get(LEASE + signed(id_))
-        return None if data is None else _decode_lease(data)
+    def _left_ms(self, member: bytes, lease: Lease, voters: Voters) -> int:
+        """Estimate in how many milliseconds a member votes that the lease has expired."""
+        ttl_ms, voter = lease.ttl * 1000, voters.get(member)
+        since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
+        windows = {None: (ttl_ms // 2, ttl_ms), False: (1, ttl_ms // 2), True: (1, 1)}
+        low, high = windows[vote_of(member, lease, voters)]
+        return min(max(since_ms + ttl_ms - self.stamp_ms, low), high)
 
-    def _alive(self, id_: int) -> Lease | None:
-        lease = self._get(id_)
-        return lease if lease is not None and self._deadline_ms(lease) > self._stamp_ms else None
-
-    def _put(self, id_: int, lease: Lease) -> None:
+    def _renew(self, id_: int, ttl_s: int, owner: bytes) -> None:
+        head = self._keys.head
+        head.renewals += 1
+        lease = Lease(ttl_s, owner, head.renewals, self.stamp_ms, {})
         self._records.set(LEASE + signed(id_), encode(lease))
-        self._records.set(DUE + number(lease.deadline_ms) + signed(id_), b"")
-        self._next_due = None
+        self._records.set(RENEWAL + number(lease.renewal), signed(id_))
 
-    def _remove_due(self, key: bytes) -> None:
-        self._records.remove(key)
-        self._next_due = None
+    def _owned(self, client: bytes) -> int:
+        return int.from_bytes(self._records.get(OWNED + client) or b"", "big")
 
-    def _deadline_ms(self, lease: Lease) -> int:
-        """The actual deadline.
+    def _count(self, client: bytes, change: int) -> None:
+        self._keys.head.leases += change
+        if owned := self._owned(client) + change:
+            self._records.set(OWNED + client, number(owned))
+        else:
+            self._records.remove(OWNED + client)
 
-        The stored one may be older than an outage, and is updated when it is due.
-        """
-        return max(lease.deadline_ms, self._keys.head.restarted_ms + lease.ttl * 1000)
-
-    def _end(self, id_: int) -> int:
-        """Delete a lease and its keys in one revision. Returns the number of keys.
-
-        The caller has removed the lease from DUE.
-        """
+    def _end(self, id_: int, lease: Lease) -> int:
+        """Delete a lease and its keys in one revision. Returns the number of keys."""
         keys = self.attached(id_)
         for key in keys:
             self._keys.delete(key)
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
-        self._keys.head.leases -= 1
+        self._records.remove(RENEWAL + number(lease.renewal))
+        self._count(lease.owner, -1)
         return len(keys)
 
     def _choose_id(self) -> int:
@@ -224,5 +270,5 @@ class Leases:
             head.leases_granted += 1
             digest = sha256(b"lease" + number(head.leases_granted)).digest()
             id_ = int.from_bytes(digest[:8], "big") >> 1
-            if id_ and self._get(id_) is None:
+            if id_ and self.get(id_) is None:
                 return id_

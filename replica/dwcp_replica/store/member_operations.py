@@ -1,4 +1,4 @@
-"""Operations that members themselves put into the log: network reports and votes for frontiers.
+"""Operations that members themselves put into the log: network reports and votes.
 
 A member sends each of them alone in an envelope, in session 0, signed with its identity key. It is
 then ordered like a client's request, so a primary cannot ignore it for long.
@@ -6,23 +6,35 @@ then ordered like a client's request, so a primary cannot ignore it for long.
 
 from __future__ import annotations
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody
+import msgspec
+
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.frontiers import FrontierVote, FrontierVoted
+from dwcp.wire.leases import LeaseVote, LeaseVoted
 from dwcp.wire.modes import NetworkReported
-from dwcp.wire.operations import Failure
+from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Signer
 from dwcp_replica.store.frontiers import FrontierTable
+from dwcp_replica.store.leases import Leases
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.sessions import RefusalReason
 
 
+def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) -> Envelope:
+    """Sign a member's operation for the cluster whose genesis has this hash."""
+    body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,)))
+    return Envelope(signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body)))
+
+
 class MemberOperations:
     """Executes the operations of members."""
 
-    def __init__(self, modes: ModeTable, frontiers: FrontierTable) -> None:
+    def __init__(self, modes: ModeTable, frontiers: FrontierTable, leases: Leases) -> None:
         self._modes = modes
         self._frontiers = frontiers
+        self._leases = leases
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         """Check an envelope whose signer is not a client. Returns None if it may be executed."""
@@ -34,16 +46,21 @@ class MemberOperations:
         Returns None if not.
         """
         operation = body.operations[0]
-        if not isinstance(operation, FrontierVote):
+        if isinstance(operation, LeaseVote):
+            failure = self._leases.stale(envelope.client, operation)
+        elif isinstance(operation, FrontierVote):
+            failure = self._frontiers.stale(envelope.client, operation)
+        else:
             return self._modes.stale(envelope, body)
-        failure = self._frontiers.stale(envelope.client, operation)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
     def take(
         self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, index: int, now_ms: int
-    ) -> NetworkReported | FrontierVoted | Failure:
+    ) -> NetworkReported | FrontierVoted | LeaseVoted | Failure:
         """Execute an operation that passed `check`."""
         operation = body.operations[0]
+        if isinstance(operation, LeaseVote):
+            return self._leases.vote(envelope.client, operation)
         if isinstance(operation, FrontierVote):
             return self._frontiers.vote(envelope.client, operation, record)
         return self._modes.take(envelope, body, index, now_ms)

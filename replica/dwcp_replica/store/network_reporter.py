@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
-
-from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.modes import NetworkReport
 from dwcp.wire.signing import Signer
 from dwcp_replica.core.modes.reach import Reach
+from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.modes import ModeTable, report_of
 
 NEWS_SHARE: Final = 0.1
@@ -49,9 +48,7 @@ class NetworkReporter:
         if not self._is_due(report, held, modes.fresh_ms, doubts=modes.state.asked is not None):
             return None
         self._sent = report
-        body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (report,)))
-        sig = self._signer().sign(envelope_signing_bytes(self._genesis, body))
-        return Envelope(self._signer().public_key, body, sig)
+        return member_envelope(self._genesis, self._signer(), report)
 
     def _is_due(
         self, report: NetworkReport, held: NetworkReport | None, fresh_ms: int, *, doubts: bool

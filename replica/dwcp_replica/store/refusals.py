@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 from msgspec import Struct
 
@@ -14,6 +16,8 @@ from dwcp.wire.operations import (
     OpenSession,
 )
 from dwcp_replica.store.sessions import ANSWER_DROPPED, RefusalReason
+
+STALE_VOTE: Final = Failure(9, "a later vote of this member was already counted: send a new one")
 
 
 class Refusal(Struct, frozen=True):

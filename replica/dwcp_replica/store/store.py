@@ -33,6 +33,7 @@ from dwcp.wire.envelope import (
     decode_body,
 )
 from dwcp.wire.frontiers import FrontierVote
+from dwcp.wire.leases import LeaseVote
 from dwcp.wire.modes import ModeSetRequest, NetworkReport
 from dwcp.wire.operations import (
     CloseSession,
@@ -176,14 +177,15 @@ class Store:
         return self.held.get(ROOT) is None
 
     @property
-    def next_due_ms(self) -> int | None:
-        """The agreed time at which an entry is needed even without client requests, or None."""
-        return None if self.held.target is not None else self._keys.next_due_ms(self.stamp_ms)
+    def has_garbage(self) -> bool:
+        """True if entries are needed to complete a compaction, even without client requests."""
+        return self.held.target is None and self._keys.keys.has_garbage
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
         self.record = record
         self.modes.enter(record)
+        self._keys.leases.enter(record)
         self._keys.access.clients = frozenset(client.key for client in record.clients)
 
     def apply(self, index: int, batch: Batch) -> tuple[Outcome, ...]:
@@ -202,8 +204,8 @@ class Store:
         self.applied_index = index
         self.in_entry = True
         self._spent.clear()
-        before_ms, self.stamp_ms = self.stamp_ms, max(self.stamp_ms, batch.stamp_ms)
-        self._keys.advance(before_ms, self.stamp_ms)
+        self.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
+        self._keys.advance(self.stamp_ms)
         self._sessions.collect(self.stamp_ms)
         for envelope in batch.envelopes:
             yield self._execute(envelope)
@@ -327,7 +329,7 @@ class Store:
         self._keys = KeyStore(self.held, self._limits.keys)
         self.modes = ModeTable(self._first_record, self.held)
         self.enter(self.record)
-        self.members = MemberOperations(self.modes, self._keys.frontiers)
+        self.members = MemberOperations(self.modes, self._keys.frontiers, self._keys.leases)
         if self.held.target is not None:
             return
         record = self.held.get(ROOT)
@@ -339,7 +341,6 @@ class Store:
                 )
             self.applied_index = root.applied_index
             self.stamp_ms = root.stamp_ms
-            self._keys.resume(self.stamp_ms)
             self._sessions.next_number = root.next_session
             self._sessions.load(self.held)
         if self._machine is not None:
@@ -469,7 +470,7 @@ class Store:
             case ModeSetRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.set(operation, self.applied_index, self.stamp_ms, may=may), 0
-            case OpenSession() | NetworkReport() | FrontierVote():
+            case OpenSession() | NetworkReport() | FrontierVote() | LeaseVote():
                 raise AssertionError(f"a {type(operation).__name__} in a session was not refused")
             case _:
                 return self._keys.execute(operation, answer_bytes, client, budget)

@@ -126,7 +126,7 @@ class Conversation:
         self.cut: set[tuple[int, int]] = set()
         self.down: set[int] = set()
         self.clock_behind_ms = [0] * n
-        self.next_due: Callable[[int], int | None] = lambda _stamp_ms: None
+        self.has_garbage: Callable[[int], bool] = lambda _index: False
         """Given the last executed timestamp, the agreed time at which an entry is due."""
         self.said: list[str] = []
         self.damaged: dict[int, str] = {}
@@ -365,8 +365,7 @@ class Conversation:
                 self.executed[me].append((entry.header.index, op.value))
         index = entry.header.index
         due = index % self.replicas[me].record.parameters.checkpoint_interval == 0
-        due_ms = self.next_due(batch.stamp_ms)
-        return Applied(index, self.state(me) if due else None, due_ms=due_ms)
+        return Applied(index, self.state(me) if due else None, has_garbage=self.has_garbage(index))
 
     def after(self, me: int, ready: Ready) -> None:
         """Handle an engine's other effects."""

@@ -113,7 +113,7 @@ class Stateful(Conversation):
         self.stores[me].apply(index, decode_batch(entry.body))
         due = index % self.genesis.parameters.checkpoint_interval == 0
         state = self.checkpoints[me].checkpoint() if due else None
-        return Applied(index, state, self.checkpoints[me].saved, self.stores[me].next_due_ms)
+        return Applied(index, state, self.checkpoints[me].saved, self.stores[me].has_garbage)
 
     def after(self, me: int, ready: Ready) -> None:
         checkpoints = self.checkpoints[me]

@@ -1,4 +1,4 @@
-"""Agreed time advances without client requests: an empty entry is proposed when one is due."""
+"""A compaction is completed without client requests: empty entries are proposed for it."""
 
 from __future__ import annotations
 
@@ -11,24 +11,19 @@ from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.core.empty_entries import GAP_MS
 from replica.core.conversation import WALL_MS, Conversation
 
-LEASE_MS = 500
 
-
-def talk_with_lease() -> Conversation:
-    """A put creates a 500 ms lease. The first entry after that time expires it."""
+def talk_with_garbage() -> Conversation:
+    """The first entry leaves compacted events, and the second one deletes them."""
     talk = Conversation()
-    due_ms = WALL_MS + talk.now_ms + LEASE_MS
-    talk.next_due = lambda stamp_ms: due_ms if stamp_ms < due_ms else None
-    talk.submit(0, "lease", "granted")
+    talk.has_garbage = lambda index: index == 1
+    talk.submit(0, "k", "compacted")
     talk.deliver()
     assert [replica.standing().final for replica in talk.replicas] == [1] * 4
     return talk
 
 
 def test_an_idle_cluster_executes_one_entry_when_one_is_due() -> None:
-    talk = talk_with_lease()
-    talk.wait(LEASE_MS - 100)
-    assert [replica.standing().final for replica in talk.replicas] == [1] * 4
+    talk = talk_with_garbage()
     talk.wait(200)
     assert [replica.standing().final for replica in talk.replicas] == [2] * 4
     talk.wait(2000)
@@ -46,28 +41,31 @@ def empty_entry(talk: Conversation, index: int, prev: bytes, stamp_ms: int) -> P
 
 def test_a_liar_can_not_fill_the_log_with_nothing() -> None:
     """An empty entry is refused if nothing is due, or if it comes right after another one."""
-    talk = talk_with_lease()
+    talk = talk_with_garbage()
     core = talk.replicas[1]._core
     tip = core.log.tip
-    granted_ms = core.log.stamp_ms
+    stamp_ms = core.log.stamp_ms
     talk.said.clear()
-    talk.receive(1, 0, empty_entry(talk, 2, tip.hash, granted_ms + LEASE_MS - 1))
+    talk.receive(1, 0, empty_entry(talk, 2, tip.hash, stamp_ms + GAP_MS - 1))
     assert core.log.last == 1
     assert any("empty" in line for line in talk.said)
-    first = empty_entry(talk, 2, tip.hash, granted_ms + LEASE_MS)
+    first = empty_entry(talk, 2, tip.hash, stamp_ms + GAP_MS)
     talk.receive(1, 0, first)
     assert core.log.last == 2
-    second = empty_entry(talk, 3, first.entry.header.hash(), granted_ms + LEASE_MS + GAP_MS - 1)
+    second = empty_entry(talk, 3, first.entry.header.hash(), stamp_ms + 2 * GAP_MS - 1)
     talk.receive(1, 0, second)
+    assert core.log.last == 2
+    core.has_garbage = False
+    talk.receive(1, 0, empty_entry(talk, 3, first.entry.header.hash(), stamp_ms + 2 * GAP_MS))
     assert core.log.last == 2
 
 
 def test_a_primary_that_lets_time_pass_is_replaced() -> None:
     """Its clock stands still. The others wait for the allowed clock skew plus a timeout."""
-    talk = talk_with_lease()
+    talk = talk_with_garbage()
     skew_ms = talk.genesis.parameters.max_clock_skew_ms
     talk.clock_behind_ms[0] = 10 * skew_ms
-    talk.wait(LEASE_MS + skew_ms)
+    talk.wait(skew_ms)
     assert [replica.standing().view for replica in talk.replicas] == [1] * 4
     talk.wait(2000)
     assert {replica.standing().view for replica in talk.replicas[1:]} == {2}

@@ -97,7 +97,9 @@ def test_lives_that_once_failed(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
     """
     # these faults and reads were added later, and would change the runs
     monkeypatch.setattr("dwcp_replica.sim.scenario._interrupted", lambda *_: ())
-    assert Simulation(replace(derive(seed), reads_ask_all=False)).run().operations == 20
+    assert (
+        Simulation(replace(derive(seed), reads_ask_all=False, leases=False)).run().operations == 20
+    )
 
 
 @pytest.mark.slow

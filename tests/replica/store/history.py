@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import msgspec
+
+from dwcp.wire.envelope import Envelope, EnvelopeBody
+from dwcp.wire.leases import LeaseVote
 from dwcp.wire.operations import (
     CloseSession,
     CompactionRequest,
@@ -12,7 +16,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from replica.store.driver import BOB, Driver, envelope
+from replica.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
 
@@ -34,7 +38,9 @@ def scenario(driver: Driver) -> None:
     kept = TxnRequest((Compare(b"k6", "VALUE", "EQUAL", value=b"v83"),), (leased,), (PUT,))
     driver.one(envelope(alice, 91, kept, CompactionRequest(40), acked=86))
     driver.stamp_ms += 6000
-    driver.apply()
+    votes = EnvelopeBody(0, 0, 0, (LeaseVote(1, 1, 9000, expired=(1,), halfway=(2,)),))
+    for member in GENESIS.members[:2]:
+        driver.one(Envelope(member.identity, msgspec.msgpack.encode(votes), bytes(64)))
     driver.one(envelope(bob, 3, CloseSession(), signer=BOB))
 
 

@@ -70,7 +70,7 @@ CASES: list[tuple[Access, Any, bool]] = [
     (WRITER, DeleteRangeRequest(b"a/", b"a0"), True),
     (WRITER, DeleteRangeRequest(b"a/", b"a0", prev_kv=True), False),
     (WRITER, LeaseGrantRequest(60, 9), True),
-    (WRITER, LeaseKeepAliveRequest(5), True),
+    (WRITER, LeaseKeepAliveRequest(5), False),
     (WRITER, LeaseRevokeRequest(5), False),
     (WRITER, LeaseTimeToLiveRequest(5), True),
     (WRITER, LeaseTimeToLiveRequest(5, keys=True), False),

@@ -40,6 +40,7 @@ from dwcp.wire.watch import LAST, Pull, WatchEvent, watched
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.watch_events import read_page
+from replica.store.lease_clock import pass_time
 
 PROJECT = Path(__file__).resolve().parents[3]
 CASES = PROJECT.parent / "shared" / "conformance" / "etcd_semantics" / "cases.jsonl"
@@ -138,13 +139,13 @@ class Etcd:
     def __init__(self) -> None:
         self.store = KeyStore(MemoryRecords())
         self.now_ms = 1_000_000
-        self.store.advance(0, self.now_ms)
+        self.store.advance(self.now_ms)
 
     def run(self, item: Case) -> Result | None:
         if item["op"] == "sleep":
             for _ in range(int(item["seconds"] * 10)):
                 self.now_ms += 100
-                self.store.advance(self.now_ms - 100, self.now_ms)
+                pass_time(self.store, self.now_ms)
             return None
         assert item["op"] != "watch", "watches are asked for, not executed"
         result, _ = self.store.execute(to_request(item), UNLIMITED)

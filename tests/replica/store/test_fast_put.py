@@ -69,7 +69,7 @@ def test_a_run_of_puts_is_as_good_as_single_ones(
         assert in_runs(running, entry)[0] == expected
         for keys in (single, running):
             keys.save()
-            keys.advance(start, start + 1)
+            keys.advance(start + 1)
             keys.save()
         assert dict(one.scan(b"")) == dict(other.scan(b""))
         assert one.digest() == other.digest()

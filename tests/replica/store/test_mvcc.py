@@ -39,6 +39,7 @@ from dwcp_replica.store import KeyLimits, KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.txn import check
 from replica.store.etcd_twin import Twin
+from replica.store.lease_clock import pass_time
 
 UNLIMITED = 2**62
 ALL = (b"\0", b"\0")
@@ -107,7 +108,7 @@ STEPS = st.lists(st.one_of(OPERATIONS, st.integers(0, 2500)), max_size=40)
 def make(limits: KeyLimits | None = None) -> tuple[KeyStore, MemoryRecords]:
     records = MemoryRecords()
     store = KeyStore(records, limits)
-    store.advance(0, START_MS)
+    store.advance(START_MS)
     return store, records
 
 
@@ -135,12 +136,12 @@ def _compare_with_the_twin(steps: list[Any], again: int, answer_bytes: int) -> N
     twin = Twin(now_ms=START_MS)
     for step in steps:
         if isinstance(step, int):
-            store.advance(twin.now_ms, twin.now_ms + step)
+            pass_time(store, twin.now_ms + step)
             twin.pass_time(twin.now_ms + step)
             store.save()
             if step % 3 == again:
                 store = KeyStore(records)
-                store.leases.advance(twin.now_ms, twin.now_ms)
+                store.leases.stamp_ms = twin.now_ms
         elif check(step) is None:
             refused, _ = store.execute(step, answer_bytes // 10)
             if isinstance(refused, Failure) and refused.code == 8:
@@ -306,7 +307,7 @@ def test_quota_refuses_puts_and_recovers_by_itself() -> None:
     assert run(store, DeleteRangeRequest(b"k")) == DeleteRangeResponse(deleted=1)
     assert isinstance(run(store, PutRequest(b"m", b"")), Failure)
     run(store, CompactionRequest(store.revision))
-    store.advance(START_MS, START_MS + 1)
+    store.advance(START_MS + 1)
     assert run(store, AlarmRequest()) == AlarmResponse(())
     assert isinstance(run(store, PutRequest(b"m", bytes(100))), PutResponse)
     status = run(store, StatusRequest())
@@ -319,7 +320,7 @@ def test_alarms_of_an_operator_end_only_by_an_operator() -> None:
     store, _ = make()
     assert failure_of(run(store, AlarmRequest("ACTIVATE")))[0] == 3
     assert run(store, AlarmRequest("ACTIVATE", "NOSPACE")) == AlarmResponse(("NOSPACE",))
-    store.advance(START_MS, START_MS + 1)
+    store.advance(START_MS + 1)
     assert failure_of(run(store, PutRequest(b"k")))[0] == 8
     run(store, AlarmRequest("ACTIVATE", "CORRUPT"))
     assert failure_of(run(store, RangeRequest(b"k"))) == (15, "etcdserver: corrupt cluster")

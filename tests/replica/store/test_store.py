@@ -50,7 +50,7 @@ ALL_OF_KEYS = {
     layout.DEAD,
     layout.EVENT,
     layout.LEASE,
-    layout.DUE,
+    layout.RENEWAL[:1],
     layout.ATTACHED,
 }
 
@@ -61,7 +61,7 @@ def from_scratch(store: Store) -> bytes:
     return tree.root()
 
 
-GOLDEN = "15dd103b91f4efd7244dbfaf3a87a9da21a4ee8aae8ddb28386e0b939865b7ea"
+GOLDEN = "99725651700a2df62dc42ab4f3f2b0d54118328d8192f8a9a7e79dc9e13afa42"
 
 
 def test_golden_digest() -> None:

@@ -13,6 +13,7 @@ from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.txn import check
 from dwcp_replica.store.watch_events import PulledEvents, read_page
 from replica.store.etcd_twin import Twin
+from replica.store.lease_clock import pass_time
 from replica.store.test_mvcc import ENDS, KEYS, START_MS, STEPS, make, run
 
 ALL_EVENTS = 10**6
@@ -21,7 +22,7 @@ ALL_EVENTS = 10**6
 def play(store: KeyStore, twin: Twin, steps: list[Any]) -> None:
     for step in steps:
         if isinstance(step, int):
-            store.advance(twin.now_ms, twin.now_ms + step)
+            pass_time(store, twin.now_ms + step)
             twin.pass_time(twin.now_ms + step)
         elif check(step) is None:
             assert run(store, step) == twin.execute(step)

@@ -71,8 +71,6 @@ def overdue(core: Core) -> ViewChangeReason | None:
 def deadline_ms(core: Core) -> int:
     """When the next tick is needed."""
     times = [core.heartbeat_ms]
-    if core.leads and (time_due := empty_entries.deadline_ms(core)) is not None:
-        times.append(time_due)
     if core.is_leader_missing and core.view == 1:
         times.append(core.heard_ms[core.primary] + 1)
     waits_since = core.change_timer_ms

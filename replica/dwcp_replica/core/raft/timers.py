@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.peer import Status
-from dwcp_replica.core import catchup, empty_entries, peers
+from dwcp_replica.core import catchup, peers
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import ViewChangeReason
 from dwcp_replica.core.raft import election, leader_failure, leader_role, role
@@ -63,8 +63,6 @@ def deadline_ms(core: Core) -> int:
     times = [core.heartbeat_ms]
     if role.leads(core):
         times.append(raft.beat_ms)
-        if (time_due := empty_entries.deadline_ms(core)) is not None:
-            times.append(time_due)
     elif core.mute is None:
         times.append(raft.waiting_ms + raft.patience_ms + 1)
         if raft.overdue_ms is not None:

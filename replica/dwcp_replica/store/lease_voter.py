@@ -1,0 +1,200 @@
+"""Decides when a member votes that leases have expired. The caller passes the time.
+
+A member starts a lease's timer when it finds the renewal in its own state. That is after the client
+has sent it, so the timer never ends early, whatever the leader does.
+
+*Outages.* Clients cannot renew their leases without a quorum. A member votes only while it hears
+from a quorum. If it has not for a while, or was not running, it gives all leases their full time
+again. A leader cannot fake this, because the members hear each other directly.
+
+*Held renewals.* A member does not vote on a lease while a renewal of it waits in its request pool.
+A leader that holds a renewal back must therefore order it or be replaced before the lease can end.
+
+*Limits.* One vote is on its way at a time. It is a request like a client's, so a leader that
+ignores it is replaced. The leases' owners share the room in a vote equally.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.envelope import Envelope, decode_body
+from dwcp.wire.leases import RENEWALS_PER_VOTE, LeaseVote
+from dwcp.wire.operations import LeaseKeepAliveRequest
+from dwcp.wire.signing import Signer
+from dwcp_replica.core.replica import Replica
+from dwcp_replica.store.keystore import KeyStore
+from dwcp_replica.store.leases import Voters, vote_of
+from dwcp_replica.store.member_operations import member_envelope
+from dwcp_replica.store.store import Store
+
+POLL_MS: Final = 50
+"""How often the caller should call `poll`."""
+GAP_MS: Final = 100
+"""The minimum time between two votes."""
+OUTAGE_MS_MIN: Final = 3000
+"""An outage lasts this long, and at least one and a half request timeouts."""
+RENEWALS_PER_POLL: Final = 4096
+"""Limits the work after a start, when all leases are new to the member."""
+
+_Timers = list[tuple[int, int]]
+"""A heap of (when to vote, number of the renewal)."""
+_Kind = tuple[bool, bytes]
+"""(True for the end of a lease and False for its half, the lease's owner)."""
+
+
+class LeaseVoter:
+    """The timers of one member. They are in memory only, so a restart begins them again."""
+
+    def __init__(self, genesis: bytes, core: Replica, store: Store) -> None:
+        self._genesis = genesis
+        self._core = core
+        self._store = store
+        self._replay_upto = core.standing().final
+        self._polled_ms: int | None = None
+        self._epoch = self._sequence = self._next_ms = 0
+        self._waiting: dict[bytes, frozenset[int]] = {}
+        """The leases that each waiting request renews, by its signature."""
+        self._start_over(0)
+
+    def _start_over(self, now_ms: int) -> None:
+        """Give all leases their full time."""
+        self._since_ms = now_ms
+        self._seen = 0
+        self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
+        self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
+        """Timers whose votes are in the state. They are needed again if the members change."""
+        self._first: int | None = None
+        self._sent: Envelope | None = None
+
+    def poll(self, now_ms: int, signer: Signer) -> Envelope | None:
+        """Return a vote to submit, or None. The same vote is returned until it is executed.
+
+        `now_ms` is a monotonic clock, and `signer` is the member's current key.
+        """
+        timeout_ms = self._core.record.parameters.request_timeout_ms
+        outage_ms = max(OUTAGE_MS_MIN, timeout_ms * 3 // 2)
+        polled_ms, self._polled_ms = self._polled_ms, now_ms
+        silent_ms = self._core.quorum_silent_ms
+        if polled_ms is None or max(silent_ms, now_ms - polled_ms) > outage_ms:
+            self._start_over(now_ms)
+            return None
+        store = self._store
+        if store.target is not None or store.applied_index < self._replay_upto:
+            return None
+        keys = store.key_store
+        if keys.keys.head.renewals < self._seen:
+            return None  # a fetched state can be older than a lost one
+        self._set_timers(keys, now_ms)
+        if not keys.keys.head.leases or silent_ms > timeout_ms // 2:
+            return None
+        standing = self._core.standing()
+        if standing.mute is not None or standing.record.member_with(signer.public_key) is None:
+            return None
+        return self._vote(keys, now_ms, signer)
+
+    def _set_timers(self, keys: KeyStore, now_ms: int) -> None:
+        """Start the timers of new renewals, and from time to time drop those of old ones."""
+        head = keys.keys.head
+        if head.renewals > self._seen:
+            found = list(islice(keys.leases.renewals(self._seen), RENEWALS_PER_POLL))
+            self._seen = found[-1] if len(found) == RENEWALS_PER_POLL else head.renewals
+            for _, lease in filter(None, map(keys.leases.renewed_by, found)):
+                for expired, after_ms in ((False, lease.ttl * 500), (True, lease.ttl * 1000)):
+                    timer = (now_ms + after_ms, lease.renewal)
+                    heapq.heappush(self._timers[expired, lease.owner], timer)
+        if self._epoch != self._store.record.epoch:
+            self._epoch = self._store.record.epoch
+            while self._counted:
+                kind, timers = self._counted.popitem()
+                self._timers[kind] = sorted(self._timers[kind] + timers)
+        if self.timers > 4 * head.leases + RENEWALS_PER_VOTE:
+            latest = set(keys.leases.renewals())
+            for table in (self._timers, self._counted):
+                for kind in list(table):
+                    if kept := sorted(one for one in table.pop(kind) if one[1] in latest):
+                        table[kind] = kept
+
+    @property
+    def timers(self) -> int:
+        """The number of timers in memory."""
+        return sum(map(len, (*self._timers.values(), *self._counted.values())))
+
+    def _vote(self, keys: KeyStore, now_ms: int, signer: Signer) -> Envelope | None:
+        me, voters = signer.public_key, keys.leases.voters()
+        counted = voters[me].sequence if me in voters else 0
+        if self._sent is not None and self._sent.client == me and counted < self._sequence:
+            return self._sent
+        self._sent = None
+        if now_ms < self._next_ms:
+            return None
+        sequence = max(self._sequence, counted) + 1
+        if self._first is None:
+            self._first = sequence
+        expired: tuple[int, ...] = ()
+        halfway: tuple[int, ...] = ()
+        # The first vote only voids the earlier ones. Until then, they seem to count.
+        if me in voters and voters[me].first == self._first:
+            expired = self._due(keys, now_ms, me, voters, expired=True)
+            halfway = self._due(keys, now_ms, me, voters, expired=False)
+            if not expired and not halfway:
+                return None
+        self._sequence, self._next_ms = sequence, now_ms + GAP_MS
+        vote = LeaseVote(sequence, self._first, now_ms - self._since_ms, expired, halfway)
+        self._sent = member_envelope(self._genesis, signer, vote)
+        return self._sent
+
+    def _due(
+        self, keys: KeyStore, now_ms: int, me: bytes, voters: Voters, *, expired: bool
+    ) -> tuple[int, ...]:
+        """The renewals to vote on. Their timers stay until the state shows the vote."""
+        due = [
+            (kind, timers)
+            for kind, timers in self._timers.items()
+            if kind[0] == expired and timers and timers[0][0] <= now_ms
+        ]
+        held = self._held(keys) if due and expired else frozenset()
+        chosen: list[int] = []
+        for kind, timers in due:
+            room = min(len(chosen) + max(1, RENEWALS_PER_VOTE // len(due)), RENEWALS_PER_VOTE)
+            again: _Timers = []
+            while timers and timers[0][0] <= now_ms and len(chosen) < room:
+                timer = heapq.heappop(timers)
+                if (found := keys.leases.renewed_by(timer[1])) is None:
+                    continue
+                id_, lease = found
+                # After members were removed, the stored votes may be enough. A vote counts them.
+                is_counted = vote_of(me, lease, voters) in (True, expired)
+                if is_counted and not keys.leases.has_enough_votes(lease, voters):
+                    self._counted[kind].append(timer)
+                    continue
+                again.append(timer)
+                if id_ not in held:
+                    chosen.append(timer[1])
+            for timer in again:
+                heapq.heappush(timers, timer)
+        return tuple(chosen)
+
+    def _held(self, keys: KeyStore) -> frozenset[int]:
+        """The ids of the leases for which a permitted renewal waits to be ordered."""
+        known, self._waiting = self._waiting, {}
+        for envelope in self._core.unordered():
+            ids = known.get(envelope.sig)
+            self._waiting[envelope.sig] = _renewed_in(envelope, keys) if ids is None else ids
+        return frozenset[int]().union(*self._waiting.values())
+
+
+def _renewed_in(envelope: Envelope, keys: KeyStore) -> frozenset[int]:
+    if b"lease_keep_alive" not in envelope.body:
+        return frozenset()
+    try:
+        body = decode_body(envelope.body)
+    except (msgspec.DecodeError, RecursionError):
+        return frozenset()
+    renewals = {one for one in body.operations if type(one) is LeaseKeepAliveRequest}
+    return frozenset(one.id for one in renewals if not keys.access.refusal(envelope.client, one))

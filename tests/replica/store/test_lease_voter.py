@@ -1,0 +1,210 @@
+"""When members vote on leases: alone with many leases, and in simulated clusters with faults."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.envelope import Batch, Envelope
+from dwcp.wire.leases import RENEWALS_PER_VOTE
+from dwcp.wire.operations import (
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+)
+from dwcp.wire.peer import Forward
+from dwcp.wire.records import Protocol
+from dwcp_replica.core.replica import Replica
+from dwcp_replica.sim import limits
+from dwcp_replica.sim.bug_hunt import Setting
+from dwcp_replica.sim.leases import IDS, TTL_S, VOTE_CENSOR
+from dwcp_replica.sim.run import Simulation
+from dwcp_replica.sim.world import Link, Machine
+from dwcp_replica.store import Store
+from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
+from dwcp_replica.store.leases import KEYS_PER_VOTE
+from replica.store.driver import ALICE, BOB, GENESIS, NOW_MS
+
+TTL_MS = TTL_S * 1000
+PROMPT_MS = 300
+BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+
+
+class Alone:
+    """The only member of a cluster. Its votes are executed at once."""
+
+    def __init__(self) -> None:
+        self._signer = Ed25519Signer(b"m" * 32)
+        member = structs.replace(GENESIS.members[0], identity=self._signer.public_key)
+        genesis = structs.replace(GENESIS, members=(member,), trust="Crash", protocol="raft")
+        core = Replica(genesis=genesis, me=0, signer=self._signer, verifier=Ed25519Verifier())
+        self.store = Store(genesis)
+        self.keys = self.store.key_store
+        self.voter = LeaseVoter(genesis.hash(), core, self.store)
+        self.votes: list[Envelope] = []
+        self.now_ms = 0
+
+    def wait(self, for_ms: int) -> None:
+        for _ in range(for_ms // POLL_MS):
+            self.now_ms += POLL_MS
+            if (vote := self.voter.poll(self.now_ms, self._signer)) is not None:
+                self.votes.append(vote)
+                self.store.apply(self.store.applied_index + 1, Batch(NOW_MS, (vote,)))
+
+
+def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client() -> None:
+    alone = Alone()
+    for id_ in range(1, 3 * RENEWALS_PER_VOTE):
+        alone.keys.execute(LeaseGrantRequest(2, id_), 1000, BOB.public_key)
+    alone.keys.execute(LeaseGrantRequest(2, -1), 1000, ALICE.public_key)
+    alone.wait(2000)
+    assert alone.keys.keys.head.leases == 3 * RENEWALS_PER_VOTE
+    alone.votes.clear()
+    alone.wait(2 * POLL_MS)
+    assert alone.keys.leases.get(-1) is None
+    alone.wait(1000)
+    assert (alone.keys.keys.head.leases, len(alone.votes)) == (0, 4)
+
+
+def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated() -> None:
+    alone = Alone()
+    for id_ in (1, 2):
+        alone.keys.execute(LeaseGrantRequest(2, id_), 1000)
+    for number in range(KEYS_PER_VOTE):
+        alone.keys.execute(PutRequest(b"%d" % number, lease=1), 1000)
+    alone.wait(2000 + 2 * POLL_MS)
+    assert alone.keys.keys.head.leases == 1
+    alone.wait(PROMPT_MS)
+    assert alone.keys.keys.head.leases == 0
+
+
+def test_renewed_and_revoked_leases_cost_no_votes_and_leave_no_timers() -> None:
+    alone = Alone()
+    alone.keys.execute(LeaseGrantRequest(3, 1), 1000)
+    for _ in range(20):
+        for id_ in range(2, 200):
+            alone.keys.execute(LeaseGrantRequest(10**9, id_), 1000)
+        alone.wait(1000)
+        for id_ in range(2, 200):
+            alone.keys.execute(LeaseRevokeRequest(id_), 1000)
+        alone.keys.execute(LeaseKeepAliveRequest(1), 1000)
+    assert len(alone.votes) == 1, "only the member's first vote"
+    assert alone.voter.timers < 2 * RENEWALS_PER_VOTE
+
+
+def test_a_member_that_was_not_running_gives_leases_their_full_time() -> None:
+    alone = Alone()
+    alone.keys.execute(LeaseGrantRequest(2, 1), 1000)
+    alone.wait(1500)
+    alone.now_ms += 60_000
+    alone.wait(2000)
+    assert alone.keys.keys.head.leases == 1
+    alone.wait(PROMPT_MS)
+    assert alone.keys.keys.head.leases == 0
+
+
+@pytest.fixture
+def scaled() -> Iterator[None]:
+    with limits.scaled():
+        yield
+
+
+def leased(protocol: Protocol, *, liar: bool = False, timeout_ms: int = 500) -> Simulation:
+    """Four members with one lease. A liar leads, and votes only if the seed says so: here, not."""
+    liars = {0: VOTE_CENSOR} if liar else {}
+    setting = Setting(4, 1, liars=liars, faults=(), protocol=protocol, clients=1, leases=True)
+    scenario = replace(setting.scenario(3), machines=(Machine(),) * 4, timeout_ms=timeout_ms)
+    sim = Simulation(scenario)
+    sim.world.link = Link(1, 2)
+    assert sim.world.run(1000, lambda: not sim.checker.leases.all_ended)
+    return sim
+
+
+def wait(sim: Simulation, for_ms: int) -> None:
+    sim.world.run(sim.world.now_ms + for_ms, lambda: False)
+
+
+def ended(sim: Simulation) -> tuple[int, int]:
+    """Wait for the lease's end. Returns the times of its last renewal and of its end."""
+    assert sim.world.run(sim.world.now_ms + 20_000, lambda: sim.checker.leases.all_ended)
+    return sim.checker.leases.ended[0]
+
+
+@BOTH
+@pytest.mark.usefixtures("scaled")
+def test_honest_members_end_a_lease_promptly_while_one_is_down(protocol: Protocol) -> None:
+    sim = leased(protocol)
+    sim.hosts[3].crash()
+    renewed_ms, ended_ms = ended(sim)
+    assert TTL_MS <= ended_ms - renewed_ms < TTL_MS + PROMPT_MS
+
+
+@BOTH
+@pytest.mark.usefixtures("scaled")
+def test_a_leader_that_ignores_votes_is_replaced(protocol: Protocol) -> None:
+    sim = leased(protocol, liar=True, timeout_ms=2000)
+    renewed_ms, ended_ms = ended(sim)
+    assert sim.checker.views > 1
+    assert ended_ms - renewed_ms < TTL_MS + 3000
+
+
+def _cut(sim: Simulation) -> None:
+    sim.world.cut(
+        [(a.name, b.name) for a in sim.hosts for b in sim.hosts if a.me // 2 != b.me // 2]
+    )
+
+
+def _stop_two(sim: Simulation) -> None:
+    for host in sim.hosts[2:]:
+        host.crash()
+
+
+def _stop_all(sim: Simulation) -> None:
+    for host in sim.hosts:
+        host.crash()
+
+
+@BOTH
+@pytest.mark.parametrize("outage", [_cut, _stop_two, _stop_all])
+@pytest.mark.usefixtures("scaled")
+def test_after_an_outage_a_lease_has_its_full_time(
+    protocol: Protocol, outage: Callable[[Simulation], None]
+) -> None:
+    sim = leased(protocol)
+    wait(sim, TTL_MS * 3 // 4)
+    outage(sim)
+    wait(sim, 4000)
+    healed_ms = sim.world.now_ms
+    sim.world.heal()
+    for host in sim.hosts:
+        if not host.up:
+            host.start()
+    assert ended(sim)[1] >= healed_ms + TTL_MS
+
+
+@BOTH
+@pytest.mark.usefixtures("scaled")
+def test_a_leader_cannot_end_a_lease_by_holding_back_its_renewal(
+    protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sim = leased(protocol, liar=True, timeout_ms=4000)
+    holder, liar = sim.clients[-1], sim.hosts[0].liar
+    id_ = next(id_ for id_ in IDS if any(h.store.key_store.leases.get(id_) for h in sim.hosts))
+
+    def hear(_sender: int, message: object) -> bool:
+        envelopes = message.envelopes if isinstance(message, Forward) else ()
+        return all(b"lease_keep_alive" not in one.body for one in envelopes)
+
+    monkeypatch.setattr(liar, "take", lambda _envelope: False)
+    monkeypatch.setattr(liar, "hear", hear)
+    monkeypatch.setattr(holder.workload, "next", lambda _revision: LeaseKeepAliveRequest(id_))
+    wait(sim, TTL_MS // 3)
+    holder.release()
+    renewed_ms, _ = ended(sim)
+    assert sim.checker.views > 1
+    assert renewed_ms > TTL_MS * 3 // 2, "the next leader has ordered the renewal"
