@@ -253,13 +253,13 @@ class Streams:
     def __len__(self) -> int:
         return len(self._streams)
 
-    def add(self, subscriber: Subscriber) -> None:
-        """Subscribe to all events after the subscriber's position."""
+    def add(self, subscriber: Subscriber, *, resumes: bool = True) -> None:
+        """Subscribe to all events after the subscriber's position. `resumes` as in Pull."""
         if (stream := self._find(subscriber)) is not None:
             return self._join(stream, subscriber)
         wanted = subscriber.interest
         interest = Interest(wanted.key, wanted.range_end, prev_kv=wanted.prev_kv)
-        self._join(self._open(interest, subscriber.position), subscriber)
+        self._join(self._open(interest, subscriber.position, resumes=resumes), subscriber)
         if len(self._streams) > STREAMS_MAX and not self._too_wide:
             self._unite()
         return None
@@ -328,9 +328,13 @@ class Streams:
         streams = self._streams.values()
         return next((stream for stream in streams if stream.can_serve(wanted, position)), None)
 
-    def _open(self, interest: Interest, position: int) -> Stream:
+    def _open(self, interest: Interest, position: int, *, resumes: bool = True) -> Stream:
         number = self._core.add(
-            interest.key, interest.range_end, position + 1, prev_kv=interest.prev_kv
+            interest.key,
+            interest.range_end,
+            position + 1,
+            prev_kv=interest.prev_kv,
+            resumes=resumes,
         )
         stream = self._streams[number] = Stream(number, interest, position)
         return stream

@@ -71,18 +71,22 @@ class Watch:
         if self.position < 0 or self._watches.streams.remembers(self):
             self.begin(*await self._watches.history())
         else:
-            self.begin(self.position, 0)
+            self.begin(self.position, None)
         return self
 
-    def begin(self, revision: int, compacted: int) -> None:
-        """Begin without asking the replicas, given the store's revision and its last compaction."""
+    def begin(self, revision: int, compacted: int | None) -> None:
+        """Begin without asking the replicas, given the store's revision and its last compaction.
+
+        If that is None, the replicas check whether the start is compacted.
+        """
         if self.position < 0:
             self.position = self._taken = revision
         self._entered = True
-        if self.position + 1 < compacted:  # like etcd, even if the events are still buffered
+        # like etcd, even if the events are still buffered
+        if compacted is not None and self.position + 1 < compacted:
             self.fail(errors.Compacted(compacted))
         else:
-            self._watches.add(self)
+            self._watches.add(self, resumes=compacted is not None)
 
     async def __aexit__(
         self,
@@ -166,10 +170,10 @@ class Watches:
         self._watches: dict[Watch, None] = {}
         self._forgiving: asyncio.TimerHandle | None = None
 
-    def add(self, watch: Watch) -> None:
-        """Begin a watch."""
+    def add(self, watch: Watch, *, resumes: bool) -> None:
+        """Begin a watch. `resumes` as in Pull."""
         self._watches[watch] = None
-        self.streams.add(watch)
+        self.streams.add(watch, resumes=resumes)
         self._obey()
 
     def remove(self, watch: Watch) -> None:
@@ -229,6 +233,8 @@ class Watches:
     def _forgive(self) -> None:
         self._forgiving = None
         self.core.forgive()
+        if self.core.is_doubting:
+            self._forgiving = asyncio.get_running_loop().call_later(FORGIVE_S, self._forgive)
         self._obey()
 
     def _obey(self) -> None:

@@ -19,6 +19,10 @@ The members and f come from the newest verified epoch record. When that changes,
 remaining members still count, because epochs share one history. Reports of removed members are
 dropped. All members are asked again, because answers from an unknown epoch were discarded.
 
+A member reports a compaction if it cannot rule out that the watch has missed compacted events, for
+instance after its restart. So f+1 such reports end a watch only if f+1 others cannot take it past
+the compaction, or do not do so soon.
+
 A member is pulled only while few of its events await confirmation, and while the consumer keeps up.
 This limits a watch's memory. Empty pages use none, so they are counted instead: a member that has
 sent too many is not pulled until the shell calls `forgive`.
@@ -54,6 +58,8 @@ REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. Larger claims are rejected."""
 EMPTY_PAGES_MAX: Final = 128
 """The empty pages that a member may send between two calls of `forgive`, plus one per watch."""
+DOUBTS_MAX: Final = 3
+"""For this many calls of `forgive`, other members may take a watch past a reported compaction."""
 
 Told = tuple[int, bytes]
 """A revision and its events as encoded."""
@@ -131,7 +137,10 @@ class _Watch(Struct):
     prev_kv: bool
     delivered: int
     claims: dict[int, _Claims]
+    resumes: bool
     paused: bool = False
+    doubts: int = 0
+    """0, or one more than the calls of `forgive` since f+1 members reported a compaction."""
     heard: set[int] | None = None
     """The members that answered since the progress request, or None if there was none."""
 
@@ -162,12 +171,13 @@ class WatchCore:
         filters: tuple[Filter, ...] = (),
         *,
         prev_kv: bool = False,
+        resumes: bool = False,
     ) -> int:
-        """Start a watch at a revision (1 or more), and return the watch's number."""
+        """Start a watch at a revision (1 or more), and return its number. `resumes` as in Pull."""
         assert start_revision >= 1, "revisions start at 1"
         delivered = start_revision - 1
         claims = {member: _Claims((delivered, LAST)) for member in self._checker.current}
-        watch = _Watch(self._next, key, range_end, filters, prev_kv, delivered, claims)
+        watch = _Watch(self._next, key, range_end, filters, prev_kv, delivered, claims, resumes)
         self._next += 1
         self._watches[watch.number] = watch
         self._pull_all(watch)
@@ -237,12 +247,23 @@ class WatchCore:
             self._pull_all(watch)
 
     def forgive(self) -> None:
-        """Reset the counts of empty pages, and pull from the members that had sent too many."""
+        """Reset the counts of empty pages, and pull from the members that had sent too many.
+
+        The shell calls this regularly while pages arrive, and while `is_doubting`.
+        """
+        for watch in [watch for watch in self._watches.values() if watch.doubts]:
+            watch.doubts += 1
+            self._decide(watch)
         self._empty_pages.clear()
         resting, self._resting = sorted(self._resting & self._connected), set()
         for member in resting:
             for watch in self._watches.values():
                 self._pull(watch, member)
+
+    @property
+    def is_doubting(self) -> bool:
+        """True while a watch waits whether it can pass a reported compaction."""
+        return any(watch.doubts for watch in self._watches.values())
 
     def is_mine(self, member: int, request: bytes) -> bool:
         """True if the request is a pull that was sent to this member."""
@@ -316,6 +337,7 @@ class WatchCore:
             watch.filters,
             watch.prev_kv,
             prompt,
+            watch.resumes,
         )
         claims.asked, claims.prompt = pull.digest(), prompt
         self._asked[member, claims.asked] = watch
@@ -422,6 +444,7 @@ class WatchCore:
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Check all claims up to `revision` against the result: `data` there, nothing before."""
+        watch.resumes = True
         for member, claims in watch.claims.items():
             if member in self.lies:
                 continue
@@ -439,9 +462,15 @@ class WatchCore:
         honest = (c for m, c in watch.claims.items() if m not in self.lies)
         said = sorted((c.compact_revision for c in honest), reverse=True)
         compact_revision = said[self._needed - 1]
-        if compact_revision > watch.delivered + 1:
+        if compact_revision <= watch.delivered + 1:
+            watch.doubts = 0
+            return
+        if said.count(0) < self._needed or watch.doubts > DOUBTS_MAX:
             self._out.news.append(Cancelled(watch.number, compact_revision))
             self.remove(watch.number)
+        elif not watch.doubts:
+            watch.doubts = 1
+            self.hurry(watch.number)
 
     def _convict(self, member: int, what: str) -> None:
         if member in self.lies:

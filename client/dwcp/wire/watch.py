@@ -46,6 +46,9 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
 
     `watch` is a number that the client chooses for each watch. A replica keeps only the newest pull
     of each watch. With `prompt`, the replica answers at once, even without events.
+
+    As in etcd, a watch cannot start at a compacted position. One that `resumes` has started
+    already, and can pass compacted revisions in which none of its keys changed.
     """
 
     watch: Count
@@ -55,6 +58,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     filters: tuple[Filter, ...] = ()
     prev_kv: bool = False
     prompt: bool = False
+    resumes: bool = False
 
     def digest(self) -> bytes:
         """The request's identifier."""

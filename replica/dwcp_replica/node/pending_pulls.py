@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
@@ -81,8 +83,14 @@ class PendingPulls:
             len(self._waiting) >= PULLS_MAX or self._held[client] >= PULLS_PER_CLIENT_MAX
         ):
             return False
+        pull = trimmed(pull)
+        waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
+        old = self._waiting.get(place)
+        if old is not None and replace(old.pull, prompt=pull.prompt, resumes=pull.resumes) == pull:
+            # the same question again: what was examined may be compacted by now
+            waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
+            waiting.quiet = old.quiet
         self._drop(place)
-        waiting = _Waiting(client, trimmed(pull), request, answer, time.monotonic(), pull.after)
         self._waiting[place] = waiting
         self._held[client] += 1
         self._arrived.append(waiting)
@@ -155,33 +163,32 @@ class PendingPulls:
 
     def _due(self) -> list[_Waiting]:
         """The pulls that are new, match an event, or have waited long."""
-        before = (self._seen_revision, LAST)
         due = dict.fromkeys(self._matched())
-        for waiting in due:
-            waiting.quiet = max(waiting.quiet, before)
         arrived, self._arrived = self._arrived, []
         due = dict.fromkeys(arrived) | due  # those that missed their turn come first
         limit_s = time.monotonic() - PROGRESS_S
         for waiting in self._waiting.values():
             if waiting.since_s > limit_s:
                 break
-            if waiting not in due:
-                waiting.quiet = max(waiting.quiet, (self._seen_revision, LAST))
-                due[waiting] = None
+            due[waiting] = None
         return [waiting for waiting in due if self._is_here(waiting)]
 
     def _matched(self) -> Iterator[_Waiting]:
-        """The pulls that new events may match."""
+        """The pulls that new events may match. The others move past these events."""
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
         if not self._waiting or written == set():
             return
         keys, new = sorted(written or ()), set(self._arrived)
+        seen = (self._seen_revision, LAST)
         for waiting in self._waiting.values():
+            if waiting in new:  # it searches the whole history
+                continue
             at = bisect_left(keys, waiting.pull.key)
-            may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
-            if may_match and waiting not in new:  # a new pull searches the whole history
+            if written is None or (at < len(keys) and covers(waiting.pull, keys[at])):
                 yield waiting
+            elif waiting.quiet < seen:
+                waiting.quiet = seen
 
     def _is_here(self, waiting: _Waiting) -> bool:
         return self._waiting.get((waiting.answer, waiting.pull.watch)) is waiting
@@ -206,6 +213,7 @@ class PendingPulls:
         )
         if not is_news(pull, seen) and time.monotonic() - waiting.since_s < PROGRESS_S:
             waiting.quiet = seen.upto
+            waiting.pull = pull if pull.resumes else replace(pull, resumes=True)
             return
         self._drop((waiting.answer, waiting.pull.watch))
         waiting.answer(self._sign(waiting.request, seen, encode_events(seen.events)))

@@ -60,6 +60,7 @@ from dwcp_replica.store.layout import (
     signed,
 )
 from dwcp_replica.store.meter import SEEK_UNITS, WRITE_UNITS, Meter
+from dwcp_replica.store.recent_writes import RecentWrites
 from dwcp_replica.store.undo import UndoRecords
 
 RECOVERED_SIXTEENTHS: Final = 15
@@ -180,6 +181,7 @@ class Mvcc:
         self._event_log = EventLog(records)
         self._index = KeyIndex(records)
         self._written: set[bytes] | None = None
+        self.recent = RecentWrites(head.revision)
 
     def take_written(self) -> set[bytes] | None:
         """The keys that may have changed since the last call, for watches. None at the first."""
@@ -236,6 +238,7 @@ class Mvcc:
         self.meter.charge(cost)
         if self._written is not None:
             self._written.update(keys)
+        self.recent.add(self.head.revision - len(keys) + 1, keys)
         return len(keys)
 
     def range(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
@@ -464,6 +467,7 @@ class Mvcc:
         self._sub += 1
         if self._written is not None:
             self._written.add(key)
+        self.recent.add(self.head.revision + 1, (key,))
 
     def _attach(self, key: bytes, old: int, new: int) -> None:
         if old != new:

@@ -6,6 +6,8 @@ returns a prefix of them.
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec import Struct, structs
 
 from dwcp.wire.operations import MAX_KEY_BYTES, KeyValue
@@ -66,11 +68,13 @@ def read_page(
     There may be more matching events after `upto`, which can be in the middle of a revision. The
     caller knows that no event up to `quiet` matches.
     """
-    revision, sub = pull.after
-    if revision + (sub == LAST) < keys.head.compacted:
-        return PulledEvents(upto=pull.after, compact_revision=keys.head.compacted)
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
+    first, compacted = revision + (sub == LAST), keys.head.compacted
+    if first < compacted:
+        if not (pull.resumes and keys.recent.rules_out(partial(covers, pull), first, compacted)):
+            return PulledEvents(upto=pull.after, compact_revision=compacted)
+        start = (compacted, 0)
     found: list[WatchEvent] = []
     size_bytes = 0
     used_max = keys.meter.used + budget

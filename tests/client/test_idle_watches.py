@@ -1,0 +1,124 @@
+"""A compaction cancels only the watches that have missed an event."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+
+from client.gateway.harness import Running
+from client.gateway.test_watches import Stream, with_stream
+from client.loopback import Loopback
+from client.test_watch import cluster, compacted, take
+from client.test_watch_core import Watching
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.watch_core import DOUBTS_MAX, Cancelled
+from dwcp.wire.operations import CompactionRequest, PutRequest
+from dwcp.wire.watch import LAST, Page, Pull, encode_events
+from dwcp_replica.node.pending_pulls import PendingPulls
+from dwcp_replica.store import recent_writes
+from dwcp_replica.store.watch_events import PulledEvents
+from replica.store.driver import ALICE, Driver, envelope
+from replica.wait import until
+
+
+async def write_and_compact(client: Client) -> None:
+    for value in "123":
+        written = await client.put("other", value)
+    await client.compact(written.header.revision)
+
+
+async def all_pulls_wait(loopback: Loopback) -> None:
+    await until(lambda: all(len(node.pulls) for node in loopback.nodes), what="the pulls")
+
+
+@pytest.mark.parametrize("start_revision", [0, 2])
+def test_an_idle_watch_survives(start_revision: int) -> None:
+    async def scenario(loopback: Loopback, client: Client) -> None:
+        async with client.watch("idle", start_revision=start_revision) as watch:
+            await all_pulls_wait(loopback)
+            await write_and_compact(client)
+            await client.put("idle", "v")
+            assert [news.revision for news in await take(watch, 1)] == [5]
+
+    cluster(scenario)
+
+
+def test_an_idle_watch_of_the_gateway_survives() -> None:
+    async def scenario(stream: Stream, found: Running) -> None:
+        await stream.create(b"idle")
+        await write_and_compact(found.client)
+        await found.client.put("idle", "v")
+        assert [event.kv.value for event in (await stream.next()).events] == [b"v"]
+
+    with_stream(scenario)
+
+
+@pytest.mark.parametrize("missed", [False, True])
+def test_after_all_connections_were_lost_only_a_missed_event_cancels(missed: bool) -> None:
+    async def scenario(loopback: Loopback, client: Client) -> None:
+        async with client.watch("idle") as watch:
+            for node in loopback.nodes:
+                await node.stop()
+            writes = [PutRequest(key) for key in (b"idle" if missed else b"a", b"b", b"c")]
+            for node in loopback.nodes:
+                for operation in (*writes, CompactionRequest(4), PutRequest(b"idle")):
+                    node.store.key_store.execute(operation, 1000)
+                await node.start()
+            if missed:
+                with pytest.raises(errors.Compacted):
+                    await take(watch, 1)
+            else:
+                assert [news.revision for news in await take(watch, 1)] == [5]
+
+    cluster(scenario)
+
+
+def test_a_liar_and_a_restarted_member_cancel_nothing() -> None:
+    async def scenario(loopback: Loopback, client: Client) -> None:
+        liar, restarted = loopback.nodes[:2]
+        liar.alter_page = compacted
+        async with client.watch("idle", progress=True) as watch:
+            await all_pulls_wait(loopback)
+            await restarted.stop()
+            await liar.stop()
+            await write_and_compact(client)
+            for node in (liar, restarted):
+                node.store.key_store.keys.recent = recent_writes.RecentWrites(node.store.revision)
+                await node.start()
+            assert [news.revision for news in await take(watch, 1)] == [4]
+
+    cluster(scenario)
+
+
+def test_a_silent_member_delays_a_due_cancellation_only_briefly() -> None:
+    world = Watching()
+    for member, pull in list(world.pulls().items())[:2]:
+        page = Page(pull.digest(), pull.after, encode_events(()), 9, 0, member, bytes(64))
+        world.core.received(member, world.members.sign_page(page))
+    for _ in range(DOUBTS_MAX):
+        assert not world.core.poll().news
+        assert world.core.is_doubting
+        world.core.forgive()
+    assert world.core.poll().news == [Cancelled(world.watch, 9)]
+
+
+def test_a_waiting_pull_needs_no_memory_of_writes_and_a_new_one_does(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recent_writes, "WRITES_MAX", 2)
+    driver, pages = Driver(), list[PulledEvents]()
+    session, answer = driver.open(), pages.append
+    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pull = Pull(1, b"idle", b"", (1, LAST))
+    pulls.enter(ALICE.public_key, pull, answer)
+    operations = [*[PutRequest(b"other")] * 5, CompactionRequest(6)]
+    for sequence, operation in enumerate(operations, start=1):
+        asyncio.run(pulls._serve())
+        driver.one(envelope(session, sequence, operation))
+    pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, prompt=True), answer)
+    pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, watch=2, resumes=True), answer)
+    asyncio.run(pulls._serve())
+    assert pages == [PulledEvents((6, LAST)), PulledEvents((1, LAST), compact_revision=6)]
