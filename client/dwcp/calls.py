@@ -73,6 +73,7 @@ class Calls(ABC):
 
     `timeout_ms` is how long to wait; None uses the client's default. All methods raise the errors
     in errors.py. If the cluster refuses an operation, they raise errors.Refused with etcd's code.
+    An argument of the wrong type raises TypeError, and nothing is sent.
     """
 
     @abstractmethod
@@ -296,5 +297,9 @@ def prefix_end(prefix: str | bytes) -> bytes:
 
 
 def as_bytes(text: str | bytes) -> bytes:
-    """Keys and values may be given as text."""
-    return text.encode() if isinstance(text, str) else text
+    """Keys and values may be given as text. Raises TypeError for anything but text and bytes."""
+    if isinstance(text, str):
+        return text.encode()
+    if isinstance(text, (bytes, bytearray, memoryview)):
+        return bytes(text)
+    raise TypeError(f"a key or value must be str or bytes, not {type(text).__name__}")

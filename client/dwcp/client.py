@@ -33,13 +33,14 @@ from dwcp.directory import CLIENT_KEY_FILE, checked, pinned, read_directory
 from dwcp.epoch_follower import Confirmations, EpochFollower, revoked
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.in_flight import Output
-from dwcp.operation_queue import Limits
+from dwcp.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
 from dwcp.outcomes import Answered, Broken, Declined, TicketOutcome, Unknown, Waiter
 from dwcp.reads import SEED_BYTES
 from dwcp.results import Header
 from dwcp.session import SessionCore
 from dwcp.timeout_message import what_is_missing
 from dwcp.watch import Watch, Watches
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.hello import EpochNotice, client_hello
@@ -60,6 +61,7 @@ DEADLINE_MS: Final = 30_000
 
 _CHECK: Final = "Check `dwcp status`"
 _REFUSALS: Final = (Busy, Rejected)
+_decode_pull: Final = decoder_of(Pull)
 _log = logging.getLogger("dwcp")
 
 
@@ -294,6 +296,11 @@ class Client(Calls):
         interval = watched(as_bytes(key), as_bytes(range_end))
         if interval is None:
             raise errors.Refused(errors.INVALID_ARGUMENT, "no key lies in this interval")
+        # Watches share streams and connections, which a malformed or oversized pull would break.
+        if (size_bytes := sum(map(len, interval))) > GROUP_BYTES_MAX:
+            raise errors.TooLarge(size_bytes, GROUP_BYTES_MAX)
+        pull = Pull(0, *interval, (max(start_revision, 0), 0), tuple(filters), prev_kv)
+        checked_value(pull, _decode_pull)
         return Watch(
             self._watches,
             interval,
@@ -308,7 +315,7 @@ class Client(Calls):
     ) -> int:
         """Start operations like `execute`, but pass the outcome to `waiter`. This needs no task.
 
-        Returns a ticket for `withdraw`. Raises errors.DWCPError if nothing was started.
+        Returns a ticket for `withdraw`. Raises errors.DWCPError or TypeError if nothing started.
         """
         if self._failure is not None:
             raise self._failed()
@@ -316,9 +323,11 @@ class Client(Calls):
             raise errors.ClientClosed("the client is not running: use it inside `async with`")
         if self._gone is not None:
             raise self._gone
+        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
+        if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
+            raise ValueError("timeout_ms is not a number")
         ticket = self._core.submit(operations)
         self._waiters[ticket] = waiter
-        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
         self._deadlines.add(self._loop, ticket, deadline_ms)
         self._wake()
         return ticket

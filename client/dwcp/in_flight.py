@@ -12,7 +12,7 @@ from dwcp.operation_queue import Group
 from dwcp.outcomes import Answered, Declined, TicketOutcome, TicketProgress, Unknown, writes
 from dwcp.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import Deferred, Result
+from dwcp.wire.operations import Deferred, Dropped, Result, reads_only
 from dwcp.wire.query import Query
 
 NEVER_EXECUTED: Final = {
@@ -82,15 +82,23 @@ def share_out(
 ) -> tuple[list[tuple[int, TicketOutcome]], list[Group]]:
     """Give each group its results, and the revision after its last operation.
 
-    Returns the outcomes, and the deferred operations.
+    Returns the outcomes, and what must be sent again: deferred operations, and reads whose results
+    were dropped.
     """
     revision, end = answer.revision, len(results)
     outcomes: list[tuple[int, TicketOutcome]] = []
     deferred: list[Group] = []
+    has_dropped = Dropped in map(type, results)
     for group in reversed(groups):
         start = end - len(group.operations)
         own = results[start:end]
-        if type(own[-1]) is Deferred and (rest := group.deferred(own)):
+        if has_dropped and Dropped in map(type, own):
+            if all(map(reads_only, group.operations)):
+                deferred.append(group)
+            else:
+                lost = f"executed at index {answer.index}, but the answer is no longer kept"
+                outcomes.append((group.ticket, Unknown(lost)))
+        elif type(own[-1]) is Deferred and (rest := group.deferred(own)):
             deferred.append(rest)
         else:
             outcomes.append((group.ticket, Answered(answer.index, revision, group.done + own)))

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar, get_args
 
 import msgspec
 from msgspec import Struct
 
 from dwcp.errors import INVALID_ARGUMENT, Busy, Refused, TooLarge
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import (
+    MEMBER_KINDS,
     CloseSession,
     Deferred,
     OpenSession,
@@ -27,6 +29,9 @@ ENVELOPE_OVERHEAD_BYTES: Final = 256
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
 _PLAIN: Final = (PutRequest, RangeRequest)
+_KINDS: Final = frozenset(get_args(Operation))
+_T = TypeVar("_T")
+_decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -96,18 +101,8 @@ class OperationQueue:
         self._operations = 0
         self._bytes = 0
 
-    def add(self, ticket: int, operations: Sequence[Operation]) -> None:
-        """Append a group. Raises Refused when it can never be sent, Busy when the queue is full."""
-        if len(operations) != 1 or not _is_plain(operations[0]):
-            _check(operations)
-        encoded = tuple(map(_encode, operations))
-        size_bytes = sum(map(len, encoded))
-        if size_bytes > GROUP_BYTES_MAX:
-            raise TooLarge(size_bytes, GROUP_BYTES_MAX)
-        self.append(Group(ticket, tuple(operations), encoded, size_bytes))
-
-    def append(self, group: Group) -> None:
-        """Append a group that was checked. Raises Busy when the queue is full."""
+    def add(self, group: Group) -> None:
+        """Append a group. Raises Busy when the queue is full."""
         count, held_bytes = self._operations + len(group.encoded), self._bytes + group.size_bytes
         limits = self._limits
         if count > limits.waiting_operations_max or held_bytes > limits.waiting_bytes_max:
@@ -158,10 +153,31 @@ class OperationQueue:
         return taken
 
 
-def _is_plain(operation: Operation) -> bool:
-    """True for the most frequent operations, if only their size can be wrong."""
-    kind = type(operation)
-    return kind in _PLAIN or (kind is TxnRequest and not nests_too_deep(operation))
+def group_of(ticket: int, operations: Sequence[Operation]) -> Group:
+    """Check and encode the operations of one call.
+
+    Replicas refuse a whole request for one malformed operation, so none may get into a request that
+    other calls share. Raises TypeError, and Refused if the operations can never be sent.
+    """
+    if len(operations) != 1 or type(operations[0]) not in _PLAIN:
+        _check(operations)
+    decoded = checked_value(operations, _decode_operations)
+    encoded = tuple(map(_encode, decoded))
+    size_bytes = sum(map(len, encoded))
+    if size_bytes > GROUP_BYTES_MAX:
+        raise TooLarge(size_bytes, GROUP_BYTES_MAX)
+    return Group(ticket, decoded, encoded, size_bytes)
+
+
+def checked_value(value: object, decode: Callable[[bytes], _T]) -> _T:
+    """Return a value as replicas would decode it. Raises TypeError, or Refused for a bad value."""
+    try:
+        return decode(_encode(value))
+    except (msgspec.DecodeError, OverflowError, UnicodeError, RecursionError) as error:
+        problem = f"invalid argument: {error.__context__ or error}"
+        if ", got `" in str(error):  # msgspec has one class for wrong types and wrong values
+            raise TypeError(problem) from None
+        raise Refused(INVALID_ARGUMENT, problem) from None
 
 
 def _check(operations: Sequence[Operation]) -> None:
@@ -175,6 +191,10 @@ def _check(operations: Sequence[Operation]) -> None:
             f"{MAX_ENVELOPE_OPERATIONS} together",
         )
     kinds = set(map(type, operations))
+    if strange := kinds - _KINDS:
+        raise TypeError(f"expected an operation such as PutRequest, got {strange.pop().__name__}")
+    if not kinds.isdisjoint(MEMBER_KINDS):
+        raise Refused(INVALID_ARGUMENT, "only members can send reports and votes")
     if not kinds.isdisjoint((OpenSession, CloseSession)):
         raise Refused(INVALID_ARGUMENT, "the client opens and closes its sessions by itself")
     if TxnRequest in kinds and any(map(nests_too_deep, operations)):

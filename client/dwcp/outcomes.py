@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from dwcp.wire.operations import (
     DeleteRangeResponse,
+    Dropped,
     LeaseRevokeResponse,
     PutResponse,
     Result,
@@ -84,4 +85,4 @@ def writes(result: Result) -> int:
         return int(any(map(writes, result.responses)))
     if type(result) is DeleteRangeResponse or type(result) is LeaseRevokeResponse:
         return int(result.deleted > 0)
-    return 0
+    return int(type(result) is Dropped and result.wrote)

@@ -224,9 +224,9 @@ class Reads:
 
     # --- inputs --------------------------------------------------------------------------------
 
-    def add(self, ticket: int, operations: Sequence[Operation], *, fast: bool) -> None:
-        """Queue reads for one query. Raises errors.Busy, errors.Refused."""
-        self._waiting[fast].add(ticket, operations)
+    def add(self, group: Group, *, fast: bool) -> None:
+        """Queue reads for one query. Raises errors.Busy."""
+        self._waiting[fast].add(group)
 
     def withdraw(self, ticket: int) -> bool:
         """Forget a ticket. Returns True if it had not been sent yet."""

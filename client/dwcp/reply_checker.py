@@ -50,7 +50,7 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
 )
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.operations import EnvelopeFailure, Failure, Result
+from dwcp.wire.operations import Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
@@ -270,10 +270,12 @@ def contradict(one: Reply, other: Reply) -> bool:
 
     An envelope is executed once. An EnvelopeFailure may say that the envelope was refused as a
     whole, which can happen at an index besides the one where it was executed; or that its results
-    are dropped, which names the first index. The message of a failure may differ between versions
-    of the replica, so only its code is compared.
+    are dropped, which names the first index. Single results may be dropped too. The message of a
+    failure may differ between versions of the replica, so only its code is compared.
     """
     if content_of(one) == content_of(other) or _without_words(one) == _without_words(other):
+        return False
+    if any(Dropped in map(type, results_of(reply.results) or ()) for reply in (one, other)):
         return False
     failures = [_envelope_failure(reply) for reply in (one, other)]
     if any(failure is not None and failure.code == ANSWER_DROPPED for failure in failures):

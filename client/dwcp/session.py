@@ -50,7 +50,7 @@ from dwcp.in_flight import (
     ended,
     share_out,
 )
-from dwcp.operation_queue import Group, Limits, OperationQueue
+from dwcp.operation_queue import Group, Limits, OperationQueue, group_of
 from dwcp.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp.reads import Reads
 from dwcp.reply_checker import (
@@ -217,15 +217,15 @@ class SessionCore:
     # --- inputs ----------------------------------------------------------------------------
 
     def submit(self, operations: Sequence[Operation]) -> int:
-        """Queue operations for one envelope; their ticket. Raises errors.Busy, errors.Refused."""
-        ticket = self._next_ticket
-        fast = None if self.reads is None else self.reads.is_fast(operations)
+        """Queue operations for one envelope; their ticket. Raises Busy, Refused, TypeError."""
+        group = group_of(self._next_ticket, operations)
+        fast = None if self.reads is None else self.reads.is_fast(group.operations)
         if self.reads is not None and fast is not None:
-            self.reads.add(ticket, operations, fast=fast)
+            self.reads.add(group, fast=fast)
         else:
-            self._waiting.add(ticket, operations)
+            self._waiting.add(group)
         self._next_ticket += 1
-        return ticket
+        return group.ticket
 
     def cancel(self, ticket: int) -> bool:
         """True when the operations had not been put into an envelope, and now never will be."""
@@ -343,7 +343,7 @@ class SessionCore:
     def _queue(self, group: Group) -> None:
         """Put reads into the next envelope."""
         try:
-            self._waiting.append(group)
+            self._waiting.add(group)
         except BusyError as busy:
             self._out.outcomes.append(ended(group, Declined(RESOURCE_EXHAUSTED, str(busy))))
 
@@ -503,11 +503,13 @@ class SessionCore:
 
     def _read_again(self, item: InFlight, message: str) -> None:
         """The answer was lost, and the replicas no longer keep it: reads can be repeated."""
+        reads = []
         for group in item.groups:
             if not all(map(reads_only, group.operations)):
                 self._out.outcomes.append((group.ticket, Unknown(message)))
             elif group.ticket not in item.gone:
-                self._queue(group)
+                reads.append(group)
+        self._waiting.put_back(reads)
 
     def _rejected(self, item: InFlight, rejection: Rejection, now_ms: int) -> None:
         known = rejection.reason in NEVER_EXECUTED

@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import grpc
 import pytest
 
+from client.gateway.harness import running
+from client.loopback import Loopback
 from client.members import results
 from client.test_reads import Asking
 from client.test_session import PUT, answer, body_of, opened, put
+from client.test_watch import cluster
 from client.world import Faults, World
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.outcomes import Answered, Unknown
-from dwcp.wire.operations import Deferred, PutRequest, PutResponse, RangeRequest, RangeResponse
+from dwcp.results import PutResult
+from dwcp.wire.modes import NetworkReport
+from dwcp.wire.operations import (
+    Compare,
+    Deferred,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+)
 from dwcp.wire.query import Query, decode_query_body
 from dwcp_replica.store import StoreLimits
+from dwcp_replica.store.sessions import SessionLimits
+from replica.wait import in_loop
 
 VALUE = bytes(1000)
 
@@ -94,3 +117,80 @@ def test_deferred_reads_are_asked_again_beside_the_log() -> None:
     both = (RangeResponse(count=1), RangeResponse(count=2))
     assert asking.outcomes[second] == Answered(7, 3, both, ordered=False)
     assert not asking.lies
+
+
+def test_a_lost_answer_is_repeated_without_the_large_results_of_others() -> None:
+    world = World(store_limits=StoreLimits(sessions=SessionLimits(reply_bytes=1000)))
+    world.connect()
+    world.submit(PutRequest(b"large", VALUE))
+    world.run()
+    read, written = world.submit(RangeRequest(b"large")), world.submit(PUT)
+    swapped = world.submit(PutRequest(b"large", VALUE, prev_kv=True))
+    world.now_ms += 100
+    ((_, envelope),) = world.poll()
+    world.order(envelope)
+    first, *_ = [world.apply(member, len(world.log))[-1] for member in range(4)]
+    world.receive(0, first)  # the other answers are lost
+    world.run()
+    assert world.outcomes[written] == Answered(first.index, 3, (PutResponse(),))
+    assert isinstance(world.outcomes[read], Answered)
+    assert isinstance(world.outcomes[swapped], Unknown), "it would be dropped alone, too"
+    assert not world.lies
+
+
+def nested(depth: int) -> TxnRequest:
+    request = TxnRequest()
+    for _ in range(depth):
+        request = TxnRequest(success=(request,))
+    return request
+
+
+WRONG: dict[str, tuple[Callable[[Any], Any], type[Exception]]] = {
+    "a number as value": (lambda c: c.put("counter", 5), TypeError),
+    "None as key": (lambda c: c.get(None), TypeError),
+    "text as lease": (lambda c: c.put("k", "v", lease="1"), TypeError),
+    "a number as flag": (lambda c: c.put("k", "v", prev_kv=1), TypeError),
+    "a fraction as limit": (lambda c: c.range("k", limit=1.5), TypeError),
+    "an object as limit": (lambda c: c.range("k", limit=object()), TypeError),
+    "text in a transaction": (lambda c: c.txn([], [PutRequest("k", "v")]), TypeError),
+    "no operation": (lambda c: c.execute(("put", b"k")), TypeError),
+    "text as timeout": (lambda c: c.put("k", "v", timeout_ms="1"), TypeError),
+    "a watch with a number as flag": (lambda c: c.watch("k", prev_kv=1), TypeError),
+    "above int64": (lambda c: c.range("k", limit=2**63), errors.Refused),
+    "above uint64": (lambda c: c.lease_grant(2**64), errors.Refused),
+    "an unknown target": (lambda c: c.txn([Compare(b"k", "SIZE")]), errors.Refused),
+    "a short key": (lambda c: c.access(b"short"), errors.Refused),
+    "a member's report": (lambda c: c.execute(NetworkReport(1, 1, 1, 1, 1)), errors.Refused),
+    "too deep": (lambda c: c.execute(nested(2000)), errors.Refused),
+    "a watch of a huge key": (lambda c: c.watch(bytes(2**21)), errors.TooLarge),
+}
+
+
+def test_a_wrong_call_fails_alone() -> None:
+    async def call(wrong: Callable[[Any], Any], client: Client) -> None:
+        await wrong(client)
+
+    async def scenario(_loopback: Loopback, client: Client) -> None:
+        for name, (wrong, error) in WRONG.items():
+            calls = (client.put("good", name), call(wrong, client), client.get("other"))
+            written, failed, read = await asyncio.gather(*calls, return_exceptions=True)
+            assert isinstance(failed, error), name
+            assert (type(written), read) == (PutResult, None), name
+        assert await client.get("k") is None
+
+    cluster(scenario)
+
+
+@in_loop
+async def test_large_answers_reach_all_callers_of_the_gateway() -> None:
+    async with running() as found, grpc.aio.insecure_channel(found.address) as channel:
+        txn = channel.unary_unary(
+            "/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString, pb.TxnResponse.FromString
+        )
+        keys = [b"%d" % number for number in range(12)]
+        for key in keys:
+            await found.client.put(key, bytes(1_000_000))
+        reads = [pb.RequestOp(request_range=pb.RangeRequest(key=key)) for key in keys]
+        answers = await asyncio.gather(*(txn(pb.TxnRequest(success=[read])) for read in reads))
+        assert [one.responses[0].response_range.kvs[0].key for one in answers] == keys
+        assert [kv.key for kv in await asyncio.gather(*map(found.client.get, keys))] == keys

@@ -445,6 +445,15 @@ class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
     """
 
 
+class Dropped(Struct, frozen=True, array_like=True, tag="dropped"):
+    """In a repeated answer: the operation was executed, but its result was too large to keep.
+
+    `wrote` is true if it created a revision.
+    """
+
+    wrote: bool
+
+
 class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failure"):
     """The only result if an envelope was not executed, or if its results were deleted (code 15)."""
 
@@ -482,6 +491,7 @@ Result = (
     | LeaseVoted
     | Failure
     | Deferred
+    | Dropped
     | EnvelopeFailure
 )
 

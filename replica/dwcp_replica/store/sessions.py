@@ -20,7 +20,8 @@ to `low`.
 deleted, first those of requests that only read, and the oldest first. A marker remains, so a
 repeated request is not executed again but answered with ANSWER_DROPPED and the original index and
 revision. A client that lost the answer thus learns at once that the request was executed. It can
-repeat reads under a new sequence number.
+repeat reads under a new sequence number. Unrelated callers share a request, so an answer with
+writes first loses only its large results.
 
 *Expiry.* A session expires after `idle_ms` of agreed time without a new request. Refused and
 repeated requests do not count as activity.
@@ -38,13 +39,16 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.envelope import EnvelopeBody
-from dwcp.wire.operations import Failure, OpenSession
+from dwcp.outcomes import writes
+from dwcp.wire.envelope import EnvelopeBody, decode_results
+from dwcp.wire.operations import Dropped, Failure, OpenSession
 from dwcp_replica.store.records import Reading
 
 ANSWER_DROPPED: Final = 15
 """Failure code for a repeated request that was executed, but whose answer was deleted."""
 
+SHORT_SHARE: Final = 8
+"""A shortened answer keeps at most this fraction of a session's limit."""
 
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
@@ -297,7 +301,7 @@ class Sessions:
             self._drop_reply(session, sequence)
             session.low = sequence
         if len(reply.results) > self._limits.reply_bytes:
-            reply = msgspec.structs.replace(reply, results=None)
+            reply = self._shortened(reply)
         session.replies[body.sequence] = reply
         session.kept_bytes += len(reply.results or b"")
         self._changed[_reply_key(session.number, body.sequence)] = None
@@ -339,17 +343,40 @@ class Sessions:
         self._changed[_reply_key(session.number, sequence)] = None
 
     def _bound_bytes(self, session: Session) -> None:
-        """Delete answers until the rest fits: first those of reads, and the oldest first."""
+        """Shorten answers, then delete them, until the rest fits: reads first, the oldest first."""
         if session.kept_bytes <= self._limits.reply_bytes:
             return
-        kept = [item for item in session.replies.items() if item[1].results]
-        kept.sort(key=lambda item: (not item[1].read_only, item[1].index, item[0]))
-        for sequence, reply in kept:
-            if session.kept_bytes <= self._limits.reply_bytes:
-                return
-            session.kept_bytes -= len(reply.results or b"")
-            session.replies[sequence] = msgspec.structs.replace(reply, results=None)
-            self._changed[_reply_key(session.number, sequence)] = None
+        replies = session.replies
+        order = sorted(replies, key=lambda n: (not replies[n].read_only, replies[n].index, n))
+        for shrink in (self._shortened, _emptied):
+            for sequence in order:
+                if session.kept_bytes <= self._limits.reply_bytes:
+                    return
+                before = replies[sequence]
+                after = replies[sequence] = shrink(before)
+                session.kept_bytes -= len(before.results or b"") - len(after.results or b"")
+                self._changed[_reply_key(session.number, sequence)] = None
+
+    def _shortened(self, reply: StoredReply) -> StoredReply:
+        """Keep the small results of an answer, above all those of writes: reads can be repeated."""
+        bytes_max = self._limits.reply_bytes // SHORT_SHARE
+        if reply.read_only or reply.results is None:
+            return _emptied(reply)
+        if len(reply.results) <= bytes_max:
+            return reply
+        results = decode_results(reply.results)
+        markers = [Dropped(bool(writes(result))) for result in results]
+        kept: list[object] = list(markers)
+        marker_bytes = len(msgspec.msgpack.encode(Dropped(wrote=False)))
+        more_bytes = [len(msgspec.msgpack.encode(result)) - marker_bytes for result in results]
+        left_bytes = bytes_max - len(msgspec.msgpack.encode(markers))
+        for at in sorted(range(len(kept)), key=lambda at: (not markers[at].wrote, more_bytes[at])):
+            if more_bytes[at] <= max(0, left_bytes):
+                kept[at] = results[at]
+                left_bytes -= more_bytes[at]
+        if left_bytes < 0 or kept == markers:
+            return _emptied(reply)
+        return msgspec.structs.replace(reply, results=msgspec.msgpack.encode(kept))
 
     # --- records -----------------------------------------------------------------------------
 
@@ -391,6 +418,10 @@ class Sessions:
             return _session_bytes(session, is_closed=number in self._closed)
         reply = session.replies.get(int.from_bytes(key[9:], "big"))
         return None if reply is None else msgspec.msgpack.encode(reply)
+
+
+def _emptied(reply: StoredReply) -> StoredReply:
+    return msgspec.structs.replace(reply, results=None)
 
 
 def _session_key(number: int) -> bytes:
