@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -36,9 +37,9 @@ from dwcp.wire.gossip import (
     encode_gossip,
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.gossip.core import CLIENTS
 from dwcp_replica.net import throttle
 from dwcp_replica.node.documents import MemberDocuments
-from dwcp_replica.node.signatures import SignatureGate
 from replica.mutations import mutated
 from replica.wait import in_loop, until
 
@@ -85,27 +86,32 @@ class Deaf:
 
     def __init__(self) -> None:
         self.receipts: list[Receipt] = []
+        self.wakes = 0
 
     def wake(self) -> None:
-        """Nothing is fetched."""
+        self.wakes += 1
 
     def receipt(self, receipt: Receipt) -> None:
         self.receipts.append(receipt)
 
 
-def member_at(path: Path, threads: ThreadPoolExecutor) -> tuple[MemberDocuments, SignatureGate]:
-    gate = SignatureGate(MEMBERS.verifier, threads)
+@asynccontextmanager
+async def member_at(path: Path) -> AsyncIterator[MemberDocuments]:
+    """A member's documents on this loop. None of their tasks may fail."""
     member = MemberDocuments(
-        path=path,
-        genesis=MEMBERS.genesis,
+        path=path / "documents.db",
         records=[MEMBERS.genesis],
         me=0,
         signer=MEMBERS.signers[0],
-        verifier=MEMBERS.verifier,
-        gate=gate,
         metrics=ReplicaMetrics(),
     )
-    return member, gate
+    await member.load()
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(part()) for part in member.parts()]
+        yield member
+        for task in tasks:
+            task.cancel()
+    member.close()
 
 
 def only_genuine(found: Document, extra: tuple[Operation, ...] = ()) -> bool:
@@ -116,10 +122,9 @@ def only_genuine(found: Document, extra: tuple[Operation, ...] = ()) -> bool:
 @in_loop
 async def test_a_member_that_hears_mutated_frames_of_clients(tmp_path: Path, kind: str) -> None:
     """It keeps running, trusts nothing unsigned, and still serves well-behaved peers."""
-    with ThreadPoolExecutor(1) as threads:
-        member, gate = member_at(tmp_path / "documents.db", threads)
-        tasks = [asyncio.create_task(part()) for part in (*member.parts(), gate.run)]
-        link, draw, heard = member.join(Deaf()), Random(SEED), 0
+    async with member_at(tmp_path) as member:
+        link, mine, draw, heard = CLIENTS, CLIENTS + 1, Random(SEED), 0
+        member.connect(link, Deaf())
         frame = encode_gossip(FROM_CLIENTS[kind])  # type: ignore[arg-type]
         for _ in range(FRAMES):
             changed = mutated(frame, draw)
@@ -128,24 +133,19 @@ async def test_a_member_that_hears_mutated_frames_of_clients(tmp_path: Path, kin
             except (msgspec.DecodeError, RecursionError):
                 continue
             heard += 1
-            member.client_says(link, message, len(changed))
+            member.take(link, message, len(changed))
             member.say(link)
             await asyncio.sleep(0)
         assert heard, "nothing decodes: the test shows nothing"
         well, sink = OPERATIONS, Deaf()
-        mine = member.join(sink)
-        member.client_says(mine, Open("notes"), 10)
-        member.client_says(mine, FULL, len(frame))
-        member.client_says(mine, Claim("notes", HASHES), 100)
+        member.connect(mine, sink)
+        member.take(mine, Open("notes"), 10)
+        member.take(mine, FULL, len(frame))
+        member.take(mine, Claim("notes", HASHES), 100)
         await until(lambda: len(sink.receipts) >= len(well), what="receipts")
         assert only_genuine(member.store.document("notes"))
         assert member.store.document("notes").view() == NOTES.view()
-        assert not any(task.done() for task in tasks)
-        member.leave(link)
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        member.close()
+        member.disconnect(link)
 
 
 @pytest.mark.parametrize("kind", sorted(FROM_REPLICAS))
@@ -182,32 +182,18 @@ async def test_a_member_cannot_claim_signatures_without_end(
 ) -> None:
     monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one claim uses up the share
     monkeypatch.setattr(throttle, "SHARE", 1e-9)
-    with ThreadPoolExecutor(1) as threads:
-        member, _ = member_at(tmp_path / "documents.db", threads)
-        tasks = [asyncio.create_task(part()) for part in member.parts()]
-        await member.submit(OPERATIONS)
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS)
         for peer in (1, 2):
-            member.connected(peer)
+            member.connect(peer, Deaf())
             for _ in range(10):
-                member.receive(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
-            await until(lambda: not member.budget.bytes, what="an empty queue")
+                member.take(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
         monkeypatch.undo()  # otherwise sending would exceed its share too
         answers = []
         for peer in (1, 2):
             frames = iter(partial(member.say, peer), None)
             answers.append(sum(isinstance(decode_frame(frame), Receipts) for frame in frames))
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        member.close()
     assert answers == [1, 1]
-
-
-class Woken(list[int]):
-    """The members whose connections were told to send."""
-
-    def wake(self, member: int) -> None:
-        self.append(member)
 
 
 @in_loop
@@ -216,23 +202,16 @@ async def test_a_member_cannot_download_without_end(
 ) -> None:
     monkeypatch.setattr(throttle, "BURST_S", 1e-9)  # one frame uses up the share
     monkeypatch.setattr(throttle, "SHARE", 1e-12)
-    with ThreadPoolExecutor(1) as threads:
-        member, _ = member_at(tmp_path / "documents.db", threads)
-        for peer in (1, 2):
-            member.connected(peer)
-        tasks = [asyncio.create_task(part()) for part in member.parts()]
-        for peer in (1, 2):
-            member.receive(peer, FROM_CLIENTS["ImageAsk"], 50)  # type: ignore[arg-type]
-        await until(lambda: not member.budget.bytes, what="an empty queue")
-        member.wakes(woken := Woken())
+    async with member_at(tmp_path) as member:
+        sinks = {1: Deaf(), 2: Deaf()}
+        for peer, sink in sinks.items():
+            member.connect(peer, sink)
+            member.take(peer, FROM_CLIENTS["ImageAsk"], 50)  # type: ignore[arg-type]
+        sinks[1].wakes = sinks[2].wakes = 0
         assert [len(list(iter(partial(member.say, peer), None))) for peer in (1, 2)] == [1, 1]
-        await until(lambda: {1, 2} <= set(woken), what="another try")
+        await until(lambda: sinks[1].wakes and sinks[2].wakes, what="another try")
         monkeypatch.undo()
         await until(lambda: member.say(1), what="the next frame")
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        member.close()
 
 
 @in_loop
@@ -243,18 +222,20 @@ async def test_a_member_cannot_have_false_operations_checked_without_end(
     monkeypatch.setattr(throttle, "SHARE", 1e-9)
     replace = msgspec.structs.replace
     forged = replace(FULL, operations=(replace(OPERATIONS[0], sig=bytes(64)),))
-    with ThreadPoolExecutor(1) as threads:
-        member, gate = member_at(tmp_path / "documents.db", threads)
-        tasks = [asyncio.create_task(part()) for part in (*member.parts(), gate.run)]
+    async with member_at(tmp_path) as member:
         for peer, message in ((1, forged), (2, FULL)):
-            member.connected(peer)
+            member.connect(peer, Deaf())
             for _ in range(5):
-                member.receive(peer, message, 1000)
-                await until(lambda: not member.budget.bytes, what="an empty queue")
+                member.take(peer, message, 1000)
         counts = member.gossip.exchanges.counts
         assert (counts["signature"], counts["dropped"]) == (1, 4)
         assert member.store.document("notes").view() == NOTES.view()
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        member.close()
+
+
+@in_loop
+async def test_sending_an_operation_again_gets_no_early_receipt(tmp_path: Path) -> None:
+    async with member_at(tmp_path) as member:
+        member.connect(1, Deaf())
+        member.take(1, FULL, 1000)
+        assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
+        assert not member.waits_for_disk(member.store.document("notes"))

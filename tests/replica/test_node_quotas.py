@@ -33,7 +33,7 @@ def test_of_one_message_as_much_is_taken_as_there_is_room_for() -> None:
         made.append(edit.operation)
     assert quotas.within(made) == tuple(made), "no limit is set"
     keys = limited(max(len(one.body) for one in made))
-    quotas.keys = lambda: keys
+    quotas.follow(keys)
     assert quotas.within(made) == (made[0], made[2])
 
 

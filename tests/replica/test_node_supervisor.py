@@ -80,7 +80,11 @@ async def test_a_vital_part_and_a_failed_disk_end_the_process() -> None:
 async def test_every_part_of_a_running_member_is_in_the_table(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as tasks:
         await tasks.bootstrap()
-        running = {task.get_name() for task in asyncio.all_tasks()}
+        member = tasks.running["test-0"].running
+        assert member is not None
+        await member.documents.view(b"", "notes")  # they are loaded, so their parts have started
+        loops = (asyncio.get_running_loop(), member.documents._loop)
+        running = {task.get_name() for loop in loops for task in asyncio.all_tasks(loop)}
     elsewhere = {"answers", "proofs", "cuts", "genesis"}  # not tasks, or not always running
     assert running >= PARTS.keys() - elsewhere
 

@@ -11,7 +11,6 @@ that operation. Nothing of it stays, and it is not tried again until the documen
 
 from __future__ import annotations
 
-import logging
 from collections import Counter as Tally
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -48,8 +47,6 @@ from dwcp.wire.signing import PublicKey, Signer, Verifier
 Outcome = Literal["applied", "known", "held", "refused"]
 FAILED_MAX: Final = 1024
 
-_log = logging.getLogger(__name__)
-
 
 class Authors(Protocol):
     """Who may write in which epoch. All replicas agree on this through the log."""
@@ -61,12 +58,15 @@ class Authors(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What a document needs to validate operations. `on_failure` counts internal errors."""
+    """What a document needs to validate operations.
+
+    `on_failure` is told of internal errors: the document's name, the operation's hash, the error.
+    """
 
     genesis: bytes
     verifier: Verifier
     authors: Authors
-    on_failure: Callable[[], None] = lambda: None
+    on_failure: Callable[[str, bytes, Exception], None] = lambda _name, _hash, _error: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,13 +298,11 @@ class Document:
             except Exception as error:  # noqa: BLE001 - every replica would stop at this operation
                 self._fail(name, error)
             self._rebuild(self._operations[:count])
-        raise Refused("internal", "merging the operation failed: see the log")
+        raise Refused("internal", "merging the operation failed")
 
     def _fail(self, name: bytes, error: Exception) -> None:
         """Report an internal error, and remember its operation."""
-        extra = {"document": self.name, "operation": name.hex()}
-        _log.error("document-operation-failed", exc_info=error, extra=extra)
-        self._rules.on_failure()
+        self._rules.on_failure(self.name, name, error)
         self.failed[name] = None
         if len(self.failed) > FAILED_MAX:
             del self.failed[next(iter(self.failed))]
@@ -460,7 +458,7 @@ class Document:
         self._image = last
         self._rebuild(operations)
         if self.failed:
-            raise Refused("internal", "the image would lack an operation: see the log")
+            raise Refused("internal", "the image would lack an operation that failed")
         return encode_image(self.graph, self._state)
 
     @property

@@ -37,6 +37,7 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.exchanges import Exchanges
+from dwcp.documents.failures import log_failure
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import DocumentFile
 from dwcp.documents.frontiers import FrontierFollower
@@ -86,7 +87,7 @@ class Documents:
         self.by_log = self.by_gossip = 0
         """The numbers of operations that the log confirmed, and of edits gossiped instead."""
         self._authors = EpochAuthors(hooks.checker.records.records)
-        rules = Rules(hooks.genesis.hash(), hooks.verifier, self._authors)
+        rules = Rules(hooks.genesis.hash(), hooks.verifier, self._authors, log_failure)
         self._file = None if path is None else DocumentFile(path)
         loaded = None if self._file is None else self._file.load(rules)
         self.store = Store(rules) if loaded is None else loaded.store

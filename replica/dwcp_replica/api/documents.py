@@ -15,9 +15,8 @@ replica. WebSocket clients verify every author's signature.
 from __future__ import annotations
 
 import asyncio
-import operator
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -26,14 +25,13 @@ from aiohttp import WSCloseCode, web
 
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.documents import MAX_OPERATION_BYTES, Receipt, SyncMessage
+from dwcp.wire.documents import MAX_OPERATION_BYTES, SyncMessage
 from dwcp.wire.gossip import (
     Claim,
     ClientGossip,
     Denied,
     ImageAsk,
     Open,
-    ReplicaGossip,
     Taken,
     decode_client_gossip,
     encode_gossip,
@@ -41,7 +39,7 @@ from dwcp.wire.gossip import (
 )
 from dwcp_replica.api.connect import HEARTBEAT_S, serve_client
 from dwcp_replica.api.envelopes import MESSAGE_PACK
-from dwcp_replica.api.host import DocumentService, Host
+from dwcp_replica.api.host import DocumentsBusyError, DocumentService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, DismissedError, Outlet
@@ -60,22 +58,6 @@ QUOTA: Final = (
 )
 
 _decode_sync: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
-
-
-class _Outlet:
-    """The send queue limit of one connection. A client that exceeds it is disconnected."""
-
-    def __init__(self, on_overflow: Callable[[], None]) -> None:
-        self.queue = Outlet(on_overflow)
-
-    def wake(self) -> None:
-        self.queue.wake()
-
-    def receipt(self, receipt: Receipt) -> None:
-        self.put(receipt)
-
-    def put(self, message: ReplicaGossip) -> None:
-        self.queue.put(encode_gossip(message))
 
 
 class _Speaker:
@@ -147,8 +129,11 @@ class DocumentsHandler:
     async def _serve(
         self, documents: DocumentService, request: web.Request, socket: FrameSocket, client: bytes
     ) -> None:
-        outlet = _Outlet(partial(self._drop, request))
-        link = documents.join(outlet)
+        outlet = Outlet(partial(self._drop, request, "slow-reader"))
+        link = documents.join(client, outlet.wake)
+        if link is None:
+            self._drop(request, "documents-busy")
+            return
         opened: set[str] = set()
 
         def take(frame: bytes) -> None:
@@ -158,8 +143,8 @@ class DocumentsHandler:
                 self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
                 return
             allowed = self._allowed(documents, client, outlet, opened, message)
-            if allowed is not None:
-                documents.client_says(link, allowed, len(frame))
+            if allowed is not None and not documents.client_says(link, allowed, len(frame)):
+                self._drop(request, "documents-busy")
 
         speaker = _Speaker(documents, client, link)
         writer = asyncio.create_task(_write(request, socket, outlet, speaker))
@@ -170,9 +155,9 @@ class DocumentsHandler:
             writer.cancel()
             await asyncio.wait((writer,))
 
-    def _drop(self, request: web.Request) -> None:
-        """Abort a connection whose client does not read. A close frame would not reach it."""
-        self._metrics.rejected.labels("slow-reader").inc()
+    def _drop(self, request: web.Request, reason: str) -> None:
+        """Abort a connection that cannot keep up. Its client reconnects, and repeats everything."""
+        self._metrics.rejected.labels(reason).inc()
         if request.transport is not None:
             request.transport.abort()
 
@@ -180,7 +165,7 @@ class DocumentsHandler:
         self,
         documents: DocumentService,
         client: bytes,
-        outlet: _Outlet,
+        outlet: Outlet,
         opened: set[str],
         message: ClientGossip,
     ) -> ClientGossip | None:
@@ -214,11 +199,11 @@ class DocumentsHandler:
                 return msgspec.structs.replace(message, operations=within)
 
     def _deny(
-        self, outlet: _Outlet, document: str, reason: str, message: str
+        self, outlet: Outlet, document: str, reason: str, message: str
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.rejected.labels(reason).inc()
-        outlet.put(Denied(document, reason, message[:1000]))
+        outlet.put(encode_gossip(Denied(document, reason, message[:1000])))
         return None
 
     # --- requests --------------------------------------------------------------------------------
@@ -247,39 +232,36 @@ class DocumentsHandler:
                 )
         if len(documents.within_quota(message.operations)) < len(message.operations):
             return self._problems.json(403, "quota", QUOTA)
-        await documents.submit(message.operations)
-        graph = documents.store.find(message.document).graph
-        hashes = [operation.hash() for operation in message.operations]
-        made = [documents.receipt(message.document, one) for one in hashes if one in graph]
-        receipts = [receipt for receipt in made if receipt is not None]
+        try:
+            receipts = await documents.submit(message.document, message.operations)
+        except DocumentsBusyError:
+            return self._busy()
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
         """The document as JSON with its heads; 404 when there is none."""
         name = request.match_info["name"]
-        documents = self._reader(request, name)
-        if isinstance(documents, web.Response):
-            return documents
-        shown = await documents.view(name)
-        if shown is None:
-            return self._problems.json(404, "no-document", f"there is no document {name!r} here")
-        return web.json_response(shown)
+        reader = self._reader(request, name)
+        if isinstance(reader, web.Response):
+            return reader
+        documents, client = reader
+        return await self._json(documents.view(client, name), name)
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         """Stream each version of the document as a server-sent event."""
         name = request.match_info["name"]
-        documents = self._reader(request, name)
-        if isinstance(documents, web.Response):
-            return documents
+        reader = self._reader(request, name)
+        if isinstance(reader, web.Response):
+            return reader
         if self._streams >= CONNECTIONS_MAX:
             return self._problems.json(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await stream.prepare(request)
         self._streams += 1
         try:
-            await _stream(documents, name, stream)
-        except ConnectionError:
-            pass  # the client has gone
+            await _stream(*reader, name, stream)
+        except (ConnectionError, DocumentsBusyError):
+            pass  # the client has gone, or will connect again
         finally:
             self._streams -= 1
         return stream
@@ -292,19 +274,30 @@ class DocumentsHandler:
             return client
         if documents is None:
             return self._not_running()
-        return web.json_response(
-            await documents.conflicts(partial(documents.allows, client, write=False))
-        )
+        return await self._json(documents.conflicts(client, None), "")
 
     async def conflicts_of(self, request: web.Request) -> web.Response:
         """Conflicts of one document. The statistics of strategies cover all documents."""
         name = request.match_info["name"]
-        documents = self._reader(request, name)
-        if isinstance(documents, web.Response):
-            return documents
-        return web.json_response(await documents.conflicts(partial(operator.eq, name)))
+        reader = self._reader(request, name)
+        if isinstance(reader, web.Response):
+            return reader
+        documents, client = reader
+        return await self._json(documents.conflicts(client, name), name)
 
-    def _reader(self, request: web.Request, name: str) -> DocumentService | web.Response:
+    async def _json(self, asked: Awaitable[bytes | None], name: str) -> web.Response:
+        try:
+            body = await asked
+        except DocumentsBusyError:
+            return self._busy()
+        if body is None:
+            return self._problems.json(404, "no-document", f"there is no document {name!r} here")
+        return web.Response(body=body, content_type="application/json")
+
+    def _reader(
+        self, request: web.Request, name: str
+    ) -> tuple[DocumentService, bytes] | web.Response:
+        """The documents and the client that may read this one, or an error response."""
         if len(name) > NAME_MAX:
             return self._problems.json(400, "name", f"a name has at most {NAME_MAX} characters")
         client = self._client(request, name)
@@ -315,7 +308,7 @@ class DocumentsHandler:
             return self._not_running()
         if not documents.allows(client, name, write=False):
             return self._problems.json(403, "permission", "this client may not read the document")
-        return documents
+        return documents, client
 
     def _client(self, request: web.Request, name: str) -> bytes | web.Response:
         """The client that signed the token, or an error response."""
@@ -335,17 +328,21 @@ class DocumentsHandler:
             return self._problems.json(401, "token", "the token does not verify for this document")
         return token.client
 
+    def _busy(self) -> web.Response:
+        text = "too many requests wait for this replica's documents: try later, or another replica"
+        return self._problems.json(503, "documents-busy", text)
+
     def _not_running(self) -> web.Response:
         reason = self._host.readiness() or "not running"
         return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
 
 
 async def _write(
-    request: web.Request, socket: FrameSocket, outlet: _Outlet, speaker: _Speaker
+    request: web.Request, socket: FrameSocket, outlet: Outlet, speaker: _Speaker
 ) -> None:
     try:
         while request.transport is not None and not request.transport.is_closing():
-            socket.send(await outlet.queue.get(speaker))
+            socket.send(await outlet.get(speaker))
             await request.writer.drain()
     except DismissedError:
         await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED.encode())
@@ -353,14 +350,16 @@ async def _write(
         return  # the reader notices too, and ends the connection
 
 
-async def _stream(documents: DocumentService, name: str, stream: web.StreamResponse) -> None:
+async def _stream(
+    documents: DocumentService, client: bytes, name: str, stream: web.StreamResponse
+) -> None:
     version: bytes | None = None
     while True:
         try:
             async with asyncio.timeout(KEEP_ALIVE_S):
-                version = await documents.changed(name, version)
+                version = await documents.changed(client, name, version)
         except TimeoutError:
             await stream.write(b": still here\n\n")
             continue
-        data = msgspec.json.encode(await documents.view(name))
+        data = await documents.view(client, name) or b"null"
         await stream.write(b"event: document\ndata: " + data + b"\n\n")

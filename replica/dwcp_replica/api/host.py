@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
-from dwcp.crdt import Operation, Store
-from dwcp.crdt.exchanges import Heard
+from dwcp.crdt import Operation
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
@@ -89,25 +88,12 @@ class ClientService(Protocol):
         ...
 
 
-class Sink(Protocol):
-    """A client's connection, as the documents see it."""
-
-    def wake(self) -> None:
-        """Signal that a frame is ready to send."""
-        ...
-
-    def receipt(self, receipt: Receipt) -> None:
-        """Send a receipt."""
-        ...
+class DocumentsBusyError(Exception):
+    """Too much of this caller already waits for the documents, or they are stopping."""
 
 
 class DocumentService(Protocol):
-    """A running replica's documents."""
-
-    @property
-    def store(self) -> Store:
-        """The documents."""
-        ...
+    """A running replica's documents. Every coroutine raises DocumentsBusyError."""
 
     def allows(self, client: bytes, document: str, *, write: bool) -> bool:
         """Whether a client of the cluster may read or write a document, by its role now."""
@@ -121,8 +107,11 @@ class DocumentService(Protocol):
         """Identifies a client's current permissions; None while the state is unavailable."""
         ...
 
-    def join(self, sink: Sink) -> int:
-        """Register a client's connection. The returned link is valid until `leave`."""
+    def join(self, client: bytes, wake: Callable[[], None]) -> int | None:
+        """Register a client's connection. `wake` is called when `say` has a frame for it.
+
+        Returns a link that is valid until `leave`, or None if too much of this client waits.
+        """
         ...
 
     def leave(self, link: int) -> None:
@@ -133,27 +122,23 @@ class DocumentService(Protocol):
         """The next frame for a link; None until it is woken."""
         ...
 
-    def client_says(self, link: int, message: ClientGossip, size_bytes: int) -> None:
-        """Handle a permitted message from a client."""
+    def client_says(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
+        """Queue a permitted message from a client. False if too much of this client waits."""
         ...
 
-    async def submit(self, operations: Sequence[Operation]) -> list[Heard]:
-        """Apply operations, and return once they are durable."""
+    async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
+        """Apply operations. Returns receipts for the valid ones, once they are durable."""
         ...
 
-    def receipt(self, document: str, operation: bytes) -> Receipt | None:
-        """A signed receipt for a durable operation; None if this replica is not a member."""
+    async def view(self, client: bytes, document: str) -> bytes | None:
+        """JSON of a document's heads and content, with strategies applied; None if missing."""
         ...
 
-    async def view(self, document: str) -> dict[str, Any] | None:
-        """A document's heads and content, with strategies applied; None if it does not exist."""
+    async def conflicts(self, client: bytes, document: str | None) -> bytes:
+        """JSON of open conflicts, history and statistics: of one document, or all readable ones."""
         ...
 
-    async def conflicts(self, readable: Callable[[str], bool]) -> dict[str, Any]:
-        """Open conflicts, history and strategy statistics of the readable documents."""
-        ...
-
-    async def changed(self, document: str, version: bytes | None) -> bytes | None:
+    async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
         """Wait until a document's version differs from this one, and return the new version."""
         ...
 

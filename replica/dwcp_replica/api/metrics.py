@@ -318,7 +318,7 @@ class ReplicaMetrics:
             "document_stranded", "Operations dropped because they do not follow an agreed frontier."
         )
         self.gossip_dropped = self._counter(
-            "gossip_dropped", "Messages about documents dropped: too much of one peer waited."
+            "gossip_dropped", "Messages about documents dropped: too much of one sender waited."
         )
         self._sync_seconds = 0.0
         self._syncs = 0

@@ -19,13 +19,13 @@ class Parts:
     """The versions of all documents, by part. A part's digest is computed when it is needed."""
 
     def __init__(self) -> None:
-        self._versions: list[dict[str, bytes]] = [{} for _ in range(PARTS)]
+        self._documents: list[dict[str, Document]] = [{} for _ in range(PARTS)]
         self._digests: list[bytes | None] = [_EMPTY] * PARTS
 
     def note(self, document: Document) -> None:
-        """Record the current version of a document."""
+        """Note that a document is new or has changed."""
         part = part_of(document.name)
-        self._versions[part][document.name] = document.graph.state()
+        self._documents[part][document.name] = document
         self._digests[part] = None
 
     def digests(self) -> tuple[bytes, ...]:
@@ -34,29 +34,30 @@ class Parts:
 
     def state(self, name: str) -> bytes | None:
         """The version of a document, or None if there is no such document."""
-        return self._versions[part_of(name)].get(name)
+        document = self._documents[part_of(name)].get(name)
+        return None if document is None else document.graph.state()
 
     def names(self, part: int, low: str, high: str) -> list[str]:
         """The documents of a part with names in [low, high), sorted. "" means no upper limit."""
-        names = sorted(self._versions[part])
+        names = sorted(self._documents[part])
         return [name for name in names if low <= name and (not high or name < high)]
 
     def shown(self, part: int) -> Iterator[Versions]:
         """The versions of all documents in a part, as messages that together cover all names."""
-        names = self.names(part, "", "")
+        documents, names = self._documents[part], self.names(part, "", "")
         low = ""
         for at in range(0, max(1, len(names)), VERSIONS_MAX):
             chunk = names[at : at + VERSIONS_MAX]
             rest = names[at + VERSIONS_MAX : at + VERSIONS_MAX + 1]
             high = rest[0] if rest else ""
-            versions = tuple(Version(name, self._versions[part][name]) for name in chunk)
+            versions = tuple(Version(name, documents[name].graph.state()) for name in chunk)
             yield Versions(part, low, high, versions)
             low = high
 
     def _digest(self, part: int) -> bytes:
         known = self._digests[part]
         if known is None:
-            versions = self._versions[part]
+            versions = {name: one.graph.state() for name, one in self._documents[part].items()}
             pairs = (
                 piece for name in sorted(versions) for piece in (name.encode(), versions[name])
             )

@@ -16,7 +16,8 @@ import logging
 import random
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from dwcp.crdt import Document, Operation, Refused
@@ -25,10 +26,10 @@ from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import Marks
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.frontiers import FRONTIER_HEADS_MAX, Frontier, FrontierVote, image_digest
-from dwcp.wire.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.store import KeyStore
+from dwcp_replica.store.frontiers import Votes
 from dwcp_replica.store.member_operations import member_envelope
 
 LOOK_S: Final = 5.0
@@ -36,10 +37,27 @@ WORTH_OPERATIONS: Final = 256
 """A frontier that deletes fewer operations is not worth a vote."""
 MARKS_MAX: Final = 64
 VOTE_AGAIN_S: Final = 30.0
+VOTE_PAUSE_S: Final = 0.2
+"""After each vote. Many documents must not use up the member's share of the request queue."""
 DRAWN_MAX: Final = 8
 """How many images are cached while they wait for a quorum. Others are recomputed."""
 
 _log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Agreed:
+    """A copy of what the log says about deleting edits. `votes` are by public key."""
+
+    frontiers: list[tuple[str, Frontier]]
+    votes: dict[bytes, Votes]
+    retention_s: int
+
+    @classmethod
+    def of(cls, keys: KeyStore) -> Agreed:
+        """Copy it from the store."""
+        frontiers = keys.frontiers
+        return cls(frontiers.all(), frontiers.votes(), keys.strategies.settings.retention_s)
 
 
 class Ages:
@@ -50,12 +68,16 @@ class Ages:
     """
 
     def __init__(self, saved: Mapping[str, Marks]) -> None:
-        self._marks = {name: deque(marks) for name, marks in saved.items()}
+        self._saved = saved
+        self._marks: dict[str, deque[tuple[float, bytes]]] = {}
         self._generations: dict[str, int] = {}
+
+    def _of(self, name: str) -> deque[tuple[float, bytes]]:
+        return self._marks.setdefault(name, deque(self._saved.get(name, ())))
 
     def old(self, document: Document, now_s: float, retention_s: float) -> int:
         """How many of its operations, from the first on, have been here that long."""
-        marks = self._marks.setdefault(document.name, deque())
+        marks = self._of(document.name)
         generation = self._generations.setdefault(document.name, document.generation)
         if generation != document.generation or (marks and marks[-1][0] > now_s):
             marks.clear()  # renumbered, or the clock was set back
@@ -68,7 +90,7 @@ class Ages:
 
     def mark(self, document: Document, now_s: float, retention_s: float) -> Marks | None:
         """Mark the current operations, all durable. Returns the marks to save if one is new."""
-        marks, graph = self._marks.setdefault(document.name, deque()), document.graph
+        marks, graph = self._of(document.name), document.graph
         if not len(graph):
             return None
         newest = graph.hashes[len(graph) - 1]
@@ -84,16 +106,13 @@ class FrontierVoter:
     def __init__(
         self,
         documents: MemberDocuments,
-        keys: Callable[[], KeyStore | None],
-        genesis: bytes,
-        signer: Callable[[], Signer],
+        agreed: Callable[[], Awaitable[Agreed | None]],
         submit: Callable[[Envelope], None],
         metrics: ReplicaMetrics,
     ) -> None:
         self._documents = documents
-        self._keys = keys
-        self._genesis = genesis
-        self._signer = signer
+        self._agreed = agreed
+        self._genesis = documents.genesis.hash()
         self._submit = submit
         self._metrics = metrics
         self.worth_operations = WORTH_OPERATIONS
@@ -110,32 +129,34 @@ class FrontierVoter:
         """Check periodically, until cancelled."""
         while True:
             await asyncio.sleep(self.look_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
-            keys = self._keys()
-            if keys is not None:
-                await self.round(keys, time.time())
+            agreed = await self._agreed()
+            if agreed is not None:
+                await self.round(agreed, time.time())
 
-    async def round(self, keys: KeyStore, now_s: float) -> None:
+    async def round(self, agreed: Agreed, now_s: float) -> None:
         """Apply the agreed frontiers, and then vote."""
-        for name, frontier in keys.frontiers.all():
+        for name, frontier in agreed.frontiers:
             await self._follow(name, frontier)
-        retention_s = keys.strategies.settings.retention_s
+        retention_s = agreed.retention_s
         if not retention_s:
             return
         for document in self._documents.store:
+            stamp_ms = self._stamp_ms
             old = self._ages.old(document, now_s, retention_s)
             if not self._documents.waits_for_disk(document):
                 marks = self._ages.mark(document, now_s, retention_s)
                 if marks is not None:
                     await self._documents.keep_ages(document, marks)
-            if old - document.graph.floor >= self.worth_operations:
-                await self._vote(keys, document, old, now_s)
-            await asyncio.sleep(0)
+            # a failed operation is not in the graph, so we cannot tell whether it would be lost
+            if old - document.graph.floor >= self.worth_operations and not document.failed:
+                await self._vote(agreed, document, old, now_s)
+            await asyncio.sleep(0 if stamp_ms == self._stamp_ms else VOTE_PAUSE_S)
 
     # --- voting ---------------------------------------------------------------------------------
 
-    async def _vote(self, keys: KeyStore, document: Document, old: int, now_s: float) -> None:
-        mine = self._signer().public_key
-        votes = keys.frontiers.votes()
+    async def _vote(self, agreed: Agreed, document: Document, old: int, now_s: float) -> None:
+        mine = self._documents.signer.public_key
+        votes = agreed.votes
         claims = Counter(  # include ours, or two members could swap votes forever
             frontier
             for one in votes.values()
@@ -193,7 +214,7 @@ class FrontierVoter:
         self._voted[document] = wanted, now_s
         self._stamp_ms = max(int(time.time() * 1000), self._stamp_ms + 1)
         vote = FrontierVote(self._stamp_ms, document, wanted)
-        self._submit(member_envelope(self._genesis, self._signer(), vote))
+        self._submit(member_envelope(self._genesis, self._documents.signer, vote))
 
     async def _draw(self, document: Document, heads: Sequence[bytes]) -> bytes:
         """Compute the image at these heads, without blocking other work."""

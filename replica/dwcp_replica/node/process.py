@@ -44,7 +44,7 @@ from dwcp_replica.net.tls import server_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.admission import Admission
 from dwcp_replica.node.config import EXIT_LOCKED, EXIT_REFUSED, EXIT_STOPPED, NodeConfig
-from dwcp_replica.node.documents import MemberDocuments
+from dwcp_replica.node.document_thread import DocumentThread
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.machines import load_machine
@@ -346,7 +346,7 @@ class ReplicaProcess:
         running = self.running
         return None if running is None or running.me is None else running.admission
 
-    def documents(self) -> MemberDocuments | None:
+    def documents(self) -> DocumentThread | None:
         """The running replica's documents, or None."""
         return None if self.running is None else self.running.documents
 

@@ -117,12 +117,12 @@ def refresh(
     metrics.muted.set(standing.mute is not None)
     metrics.unchecked_bytes.labels("engine").set(standing.unchecked_bytes)
     metrics.unchecked_bytes.labels("inbox").set(sum(running.engine.inbox.held_bytes.values()))
-    metrics.unchecked_bytes.labels("documents").set(running.documents.budget.bytes)
+    metrics.unchecked_bytes.labels("documents").set(running.documents.queue.bytes)
     metrics.disk_full.set(running.engine.disk_full)
     metrics.connections.set(running.admission.replies.connections)
     for mode in Mode:
         metrics.sync_mode.labels(mode.value).set(running.modes.mode is mode)
-    metrics.documents.set(len(running.documents.store))
+    metrics.documents.set(len(running.documents.member.store))
     roster = running.mesh.roster
     others = list(filter(roster.is_member, roster.others()))
     metrics.peers_connected.set(sum(map(running.mesh.connected, others)))

@@ -9,21 +9,24 @@ garbage collection has freed space. Operations from other members are always acc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from dwcp.crdt import Document, Operation, Store
 from dwcp_replica.store import KeyStore
 
 
 class Quotas:
-    """Bytes of operations that were not collected, by author."""
+    """Bytes of operations that were not collected, by author.
+
+    The documents' thread counts them. Any thread may call `within`.
+    """
 
     def __init__(self, store: Store) -> None:
         self._documents: dict[str, Counter[bytes]] = {}
         self._authors: Counter[bytes] = Counter()
         self._version: bytes | None = None
-        self._bytes_max = 0
-        self.keys: Callable[[], KeyStore | None] = lambda: None
+        self.bytes_max = 0
+        """The current quota; 0 for no limit."""
         for document in store:
             self.renew(document)
 
@@ -44,7 +47,7 @@ class Quotas:
 
     def within(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
         """The operations that fit their authors' quotas."""
-        bytes_max = self._limit()
+        bytes_max = self.bytes_max
         if not bytes_max:
             return tuple(operations)
         more: Counter[bytes] = Counter()
@@ -56,10 +59,8 @@ class Quotas:
                 kept.append(operation)
         return tuple(kept)
 
-    def _limit(self) -> int:
-        """The current quota; 0 for no limit."""
-        keys = self.keys()
+    def follow(self, keys: KeyStore | None) -> None:
+        """Read the agreed quota, if there is a state. Call this on the loop that owns the store."""
         if keys is not None and keys.strategies.version != self._version:
             self._version = keys.strategies.version
-            self._bytes_max = keys.strategies.settings.author_bytes
-        return self._bytes_max
+            self.bytes_max = keys.strategies.settings.author_bytes

@@ -58,9 +58,9 @@ from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.admission import Admission
 from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature
+from dwcp_replica.node.document_thread import DocumentThread
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.node.engine import Engine
-from dwcp_replica.node.frontier_voter import FrontierVoter
 from dwcp_replica.node.health import Pulse
 from dwcp_replica.node.hooks import HookMaker, OutboundHook, ReplyHook
 from dwcp_replica.node.intake import Intake
@@ -180,26 +180,16 @@ class RunningReplica:
         self.proofs.add(liar.identity, proof)
 
     def _set_up_documents(self, found: Recovered, signer: Signer) -> None:
-        """Open the shared documents, and prepare the votes on deleting their old edits."""
-        genesis, metrics = self.genesis, self._metrics
-        records = [genesis, *(one.record for one in found.core.certified)]
-        self.documents = MemberDocuments(
+        """Open the shared documents. Their own thread will load them."""
+        member = MemberDocuments(
             path=self._directory.documents_path,
-            genesis=genesis,
-            records=records,
+            records=[self.genesis, *(one.record for one in found.core.certified)],
             me=self.me,
             signer=signer,
-            verifier=found.verifier,
-            gate=self._gate,
-            metrics=metrics,
+            metrics=self._metrics,
         )
-        self.frontier_voter = FrontierVoter(
-            self.documents,
-            self._key_store,
-            genesis.hash(),
-            lambda: self.signer,
-            self._submit,
-            metrics,
+        self.documents = DocumentThread(
+            member, self._key_store, self._submit, self.supervisor, self._metrics
         )
 
     def _set_up_network(
@@ -220,7 +210,6 @@ class RunningReplica:
         self.mesh.know(found.core.peers)
         self.mesh.enter(signer, self.record)  # marks which known peers are current members
         self.documents.wakes(self.mesh.dialer)
-        self.documents.ask(self._key_store)
         self.modes = ModeAgent(
             genesis,
             lambda: self.signer,
@@ -252,8 +241,7 @@ class RunningReplica:
             ("farewells", self.mesh.dismiss),
             ("reads", self.admission.reads.run),
             ("watches", self.admission.pulls.run),
-            *(("documents", work) for work in self.documents.parts()),
-            ("collection", self.frontier_voter.run),
+            ("documents", self.documents.run),
             ("leases", self._vote_on_leases),
             *self.modes.parts(),
             ("health", self.pulse.watch),
@@ -388,8 +376,7 @@ class RunningReplica:
         self.admission.replies.announce(self.record.epoch)
         self.mesh.know(self.engine.peers)
         self.mesh.enter(self.signer, self.record)
-        enter_documents = self.supervisor.guard("documents", self.documents.enter)
-        enter_documents(self.record, self.me, self.signer)
+        self.documents.enter(self.record, self.me, self.signer)
         record = self.record
         leader = record.members[record.leader].name
         barred = [record.members[m].name for m in record.barred]
@@ -429,7 +416,7 @@ class RunningReplica:
         """Close connections and the log, once the tasks have ended."""
         await self.mesh.close()
         self._threads.shutdown()
-        self.documents.close()
+        await self.documents.close()
         self._journal.close()
         self._checkpoints.drop()
         self._state.close()

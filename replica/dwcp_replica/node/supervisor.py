@@ -39,7 +39,7 @@ class TaskSupervisor:
             try:
                 return await work()
             except Exception as error:  # noqa: BLE001 - what voting does not need may fail
-                self._note(part, error)
+                self.note(part, error)
             ran_s = time.monotonic() - began_s
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
 
@@ -50,11 +50,11 @@ class TaskSupervisor:
             try:
                 act(*args, **kwargs)
             except Exception as error:  # noqa: BLE001 - what voting does not need may fail
-                self._note(part, error)
+                self.note(part, error)
 
         return guarded
 
-    def _note(self, part: str, error: Exception) -> None:
+    def note(self, part: str, error: Exception) -> None:
         """Log and count an error, unless the disk failed: then the process must stop."""
         if _is_local_fault(error):
             raise error

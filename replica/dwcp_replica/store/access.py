@@ -18,6 +18,7 @@ owner is no longer a client, the permission to write the lease's keys is enough.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 
 from dwcp.wire.accounts import AccountsGetRequest
@@ -110,6 +111,11 @@ class AccessTable:
         """True if the client may read the whole interval."""
         entry = self.of(client)
         return entry is None or _covered(entry, key, range_end, write=False)
+
+    def reader(self, client: bytes) -> Callable[[bytes], bool]:
+        """A function that says whether the client may read a key now. Any thread may call it."""
+        entry = self.of(client)
+        return lambda key: entry is None or _covered(entry, key, b"", write=False)
 
     def may_administer(self, client: bytes) -> bool:
         """True if the client may do administrative work."""

@@ -34,17 +34,16 @@ def plant(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("order", [(FIRST, POISON), (POISON, FIRST)], ids=["at once", "later"])
 def test_a_failed_operation_is_undone_and_reported_once(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, order: Any
+    monkeypatch: pytest.MonkeyPatch, order: Any
 ) -> None:
     plant(monkeypatch)
-    failures: list[None] = []
-    found = Document("notes", replace(rules(), on_failure=lambda: failures.append(None)))
+    failures: list[Any] = []
+    found = Document("notes", replace(rules(), on_failure=lambda *told: failures.append(told[:2])))
     for one in (*order, AFTER, BESIDE):
         found.receive(one)
     assert found.receive(POISON) == Received("refused", (), "internal")
     assert (found.view(), found.heads) == ({"t": "a", "beside": 1}, [BESIDE.hash()])
-    assert len(failures) == 1
-    assert [record.message for record in caplog.records] == ["document-operation-failed"]
+    assert failures == [("notes", POISON.hash())]
 
 
 def test_a_stored_operation_that_fails_does_not_prevent_loading(

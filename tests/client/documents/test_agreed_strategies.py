@@ -43,7 +43,8 @@ async def conflict(here: Cluster, ann: Doc, bob: Doc, key: str) -> None:
     await until(lambda: ann.heads == bob.heads, what="both have both")
     for service in here.documents().values():
         await until(
-            lambda r=service: r.store.find("notes").heads == ann.heads, what="members have both"
+            lambda r=service: r.member.store.find("notes").heads == ann.heads,
+            what="members have both",
         )
 
 
@@ -90,7 +91,7 @@ def test_members_and_clients_show_what_the_log_says_and_people_settle_the_rest(
             )
             for service in here.documents().values():
                 await until(
-                    lambda r=service: r.store.find("notes").heads == other.heads,
+                    lambda r=service: r.member.store.find("notes").heads == other.heads,
                     what="members know",
                 )
             assert (await asked(here, "conflicts", ""))["waiting"] == []

@@ -30,13 +30,13 @@ def hurry(here: Cluster) -> None:
     for replica in here.tasks.running.values():
         running = replica.running
         assert running is not None
-        running.frontier_voter.worth_operations = EDITS
+        running.documents.frontier_voter.worth_operations = EDITS
 
 
 async def collected(here: Cluster, floor: int) -> None:
     for service in here.documents().values():
         await until(
-            lambda r=service: r.store.find("notes").graph.floor >= floor,
+            lambda r=service: r.member.store.find("notes").graph.floor >= floor,
             what="collected",
             seconds=20,
         )
@@ -55,7 +55,8 @@ def test_members_agree_what_to_forget_and_new_clients_take_the_image(tmp_path: P
                 await ann.set_document_settings(DocumentSettings((), 1))
                 await collected(here, EDITS)
                 images = {
-                    service.store.find("notes").image for service in here.documents().values()
+                    service.member.store.find("notes").image
+                    for service in here.documents().values()
                 }
                 assert len(images) == 1
                 frontier = await ann.frontier("notes")
@@ -126,11 +127,11 @@ def test_a_member_that_votes_for_lies_hinders_nobody(tmp_path: Path) -> None:
             await mine.safe()
             liar = here.tasks.running["test-3"].running
             assert liar is not None
-            liar.frontier_voter.worth_operations = 10 * EDITS
+            liar.documents.frontier_voter.worth_operations = 10 * EDITS
             heads = tuple(sorted(mine.heads))
             lies = [Frontier(heads, bytes(32)), Frontier((bytes(32),), bytes(32))]
             for lie in lies:
-                liar.frontier_voter._say((), "notes", lie, 0.0)
+                liar.documents.frontier_voter._say((), "notes", lie, 0.0)
                 await until(
                     lambda x=lie: any(
                         ("notes", x) in one.votes

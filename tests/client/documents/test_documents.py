@@ -48,7 +48,7 @@ class Cluster:
     def join(self) -> None:
         for member, held in self.documents().items():
             for other in set(range(4)) - {member}:
-                if other not in held.gossip.exchanges:
+                if other not in held._lanes:
                     held.connected(other)
 
     def documents(self):  # type: ignore[no-untyped-def]
@@ -123,9 +123,10 @@ def test_receipts_come_from_all_members_though_one_took_the_edit(tmp_path: Path)
             typed(mine, "Hello")
             await mine.safe()
             for held in here.documents().values():
-                await until(lambda r=held: "notes" in r.store, what="gossip")
+                await until(lambda r=held: "notes" in r.member.store, what="gossip")
                 await until(
-                    lambda r=held: r.store.document("notes").heads == mine.heads, what="level"
+                    lambda r=held: r.member.store.document("notes").heads == mine.heads,
+                    what="level",
                 )
 
     asyncio.run(run())
@@ -139,7 +140,9 @@ def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Path) ->
             here.cut({2}, {0, 1, 3})
             mine = ann.doc("notes")
             typed(mine, "Hello")
-            await until(lambda: "notes" in here.documents()[2].store, what="the member has it")
+            await until(
+                lambda: "notes" in here.documents()[2].member.store, what="the member has it"
+            )
             with pytest.raises(errors.TimedOut, match="1 of 1 members connected"):
                 await mine.safe(timeout_ms=600)
             assert mine.status == "local"
@@ -158,7 +161,7 @@ def test_a_client_that_reaches_one_member_has_receipts_of_others_through_it(
             for number in range(20):
                 typed(mine, f"{number} ")
             await mine.safe()
-            holders = [r for r in here.documents().values() if r.store.find("notes").heads]
+            holders = [r for r in here.documents().values() if r.member.store.find("notes").heads]
             assert len(holders) > 1, "f is 1"
 
     asyncio.run(run())
@@ -281,7 +284,8 @@ def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> None:
             await mine.safe()
             for held in here.documents().values():
                 await until(
-                    lambda r=held: r.store.find("notes").heads == mine.heads, what="from the log"
+                    lambda r=held: r.member.store.find("notes").heads == mine.heads,
+                    what="from the log",
                 )
             documents = ann._documents
             assert documents is not None
@@ -342,14 +346,14 @@ def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_path: P
             await until(lambda: not documents._sending, what="the log answers", seconds=15)
             assert documents.by_log == 1
             member, place = here.documents()[0], here.tasks.places[0]
-            await until(lambda: member.store.find("notes").heads == mine.heads, what="level")
+            await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
             before = time.time()
             metric = here.tasks.http.metric
             assert await metric(place, "dwcp_conflict_count") == 0
-            shown = await member.view("notes")
+            shown = await member.view(ann.public_key, "notes")
             assert shown is not None
             for _ in range(2):  # a conflict counts once, however often it is shown
-                await member.view("notes")
+                await member.view(ann.public_key, "notes")
             assert await metric(place, "dwcp_conflict_count") == 1
 
             async def compared() -> bool:  # with another member, within a few seconds
@@ -418,8 +422,10 @@ def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path) -> N
             typed(mine, "x" * 2000)
             await mine.safe()
             for held in here.documents().values():  # one that lags would accept the next edit
-                await until(lambda r=held: r.quotas._limit() == 3000, what="it knows the quota")
-                await until(lambda r=held: r.quotas.used(ann.public_key), what="it has the edit")
+                await until(lambda r=held: r._keys().strategies.version, what="it knows the quota")
+                await until(
+                    lambda r=held: r.member.quotas.used(ann.public_key), what="it has the edit"
+                )
             typed(mine, "z" * 2000)
             await until(lambda: "quota" in mine._owner.standing(), what="a member refuses it")
             with pytest.raises(errors.TimedOut, match="quota"):

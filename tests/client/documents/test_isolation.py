@@ -1,0 +1,148 @@
+"""Whatever a merge does, members go on voting."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from client.documents.test_documents import Cluster, cluster, shows, typed
+from dwcp.crdt.document_state import DocumentState
+from dwcp.wire.documents import Increment
+from dwcp.wire.operations import DocumentRequest, DocumentResponse
+from dwcp.wire.records import Protocol
+from dwcp_replica.node import document_thread
+from replica.wait import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+
+FAILURES = 'dwcp_background_failures_total{part="documents"}'
+
+
+class Trap:
+    """Catches members that merge an increment. The author applies its edits in another way."""
+
+    def __init__(self) -> None:
+        self.caught = threading.Semaphore(0)
+        self.released = threading.Event()
+        self.error: Exception | None = None
+
+    async def catches(self, members: int) -> None:
+        for _ in range(members):
+            await until(lambda: self.caught.acquire(blocking=False), what="a member is caught")
+
+
+@pytest.fixture
+def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[Trap]:
+    made, apply = Trap(), DocumentState.apply
+
+    def planted(state: DocumentState, edits: Any, names: Any, concurrent: Any) -> None:
+        apply(state, edits, names, concurrent)
+        if concurrent is not frozenset and any(isinstance(edit, Increment) for edit in edits):
+            made.caught.release()
+            if made.error is not None:
+                raise made.error
+            assert made.released.wait(30)
+
+    monkeypatch.setattr(DocumentState, "apply", planted)
+    yield made
+    made.released.set()
+
+
+async def restart(here: Cluster) -> None:
+    for place in here.tasks.places:
+        await here.tasks.stop(place)
+    for place in here.tasks.places:
+        here.tasks.start(place, token=False)
+    await here.tasks.http.all_ready(here.tasks.places)
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"], ids=["gossip", "log"])
+def test_writes_go_on_while_every_member_hangs_in_a_merge(
+    tmp_path: Path, trap: Trap, protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(document_thread, "SHARE_BYTES", 100_000)
+
+    async def run() -> None:
+        async with cluster(tmp_path, protocol) as here, here.client(0) as ann:
+            mine = ann.doc("notes")
+            await mine.synced()
+            with mine.edit() as edit:
+                edit.increment("visits")
+            await trap.catches(4)
+            for number in range(5):
+                await ann.ask(DocumentRequest("notes", (bytes(60_000),)), DocumentResponse, 10_000)
+                await ann.put("key", str(number))
+            assert mine.status == "local"
+            assert all(held.queue.bytes < 200_000 for held in here.documents().values())
+            trap.released.set()
+            await mine.safe()
+
+    asyncio.run(run())
+
+
+def test_members_vote_while_they_load_their_documents(tmp_path: Path, trap: Trap) -> None:
+    async def run() -> None:
+        async with cluster(tmp_path) as here:
+            trap.released.set()
+            async with here.client(0) as ann:
+                with ann.doc("notes").edit() as edit:
+                    edit.increment("visits")
+                    edit.insert("body", 0, "stored")
+                await trap.catches(4)
+                await ann.doc("notes").safe()
+            for held in here.documents().values():
+                await until(lambda r=held: r.member.store and not r.member._pending, what="saved")
+            trap.released.clear()
+            await restart(here)
+            await trap.catches(4)
+            async with here.client(1) as bob:
+                other = bob.doc("notes")
+                await bob.put("key", "value")
+                trap.released.set()
+                await shows(other, "stored")
+
+    asyncio.run(run())
+
+
+def test_a_merge_that_fails_is_counted_and_harms_no_other_edit(
+    tmp_path: Path, trap: Trap, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The bug appears after the edit was stored, as it could with an upgrade."""
+
+    async def run() -> None:
+        async with cluster(tmp_path) as here:
+            trap.released.set()
+            async with here.client(0) as ann:
+                mine = ann.doc("notes")
+                typed(mine, "before ")
+                with mine.edit() as edit:
+                    edit.insert("body", 0, "half ")
+                    edit.increment("visits")
+                await mine.safe()
+                for held in here.documents().values():
+                    await until(
+                        lambda r=held.member: (
+                            r.store.find("notes").heads == mine.heads and not r._pending
+                        ),
+                        what="saved",
+                    )
+            trap.error = OverflowError("planted")
+            await restart(here)
+            async with here.client(1) as bob:
+                other = bob.doc("notes")
+                await other.synced()
+                typed(other, "after")
+                await other.safe()
+                assert other.view() == {"body": "before after"}
+            for place in here.tasks.places:
+                await here.tasks.http.eventually(
+                    lambda p=place: here.tasks.http.metric(p, FAILURES), what="it is counted"
+                )
+
+    asyncio.run(run())
+    assert "document-operation-failed" in caplog.messages
