@@ -17,7 +17,7 @@ import click
 import msgspec
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE, stored_records
-from dwcp.epochs import STOLEN_KEYS, Anchor, RecordChain, read_records, records_file
+from dwcp.epochs import STOLEN_KEYS, Anchor, RecordChain, read_records, records_file, signer_name
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
@@ -49,7 +49,7 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None, output: st
     _extend(chain, _stored_records(data_dir), str(data_dir / EPOCHS_FILE))
     shown = asyncio.run(_collect(chain))
     found = [proof for encoded in shown if (proof := _judge(chain, encoded)) is not None]
-    checked = list({proof["member"]: proof for proof in found}.values())
+    checked = list({proof["signer"]: proof for proof in found}.values())
     if export is not None:
         records = records_file(chain.certified)
         told = {"format": FORMAT, "records": base64.b64encode(records).decode(), "proofs": checked}
@@ -131,7 +131,7 @@ def _show(proofs: list[dict[str, Any]], output: str) -> None:
         click.echo("no member is proven to have lied")
     for proof in proofs:
         click.echo(
-            f"{proof['member']}: {proof['kind']} in epoch {proof['epoch']}, view "
+            f"{proof['signer']}: {proof['kind']} in epoch {proof['epoch']}, view "
             f"{proof['view']} at index {proof['index']}; verified"
         )
 
@@ -165,6 +165,7 @@ def _judge(chain: RecordChain, encoded: object) -> dict[str, Any] | None:
         return None
     return {
         "member": record.members[number].name,
+        "signer": signer_name(record.members[number], chain.current),
         "kind": kind_of(proof),
         "epoch": record.epoch,
         "view": proof.first.term,

@@ -20,7 +20,7 @@ from msgspec import Struct
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, SignedGenesis, scope_of
+from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
 from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier
 
 STOLEN_KEYS = (
@@ -99,6 +99,13 @@ def successor_fault(
         if not verifier.verify(members[vote.member].identity, signed, vote.sig):
             return f"a signature on record {record.epoch} does not verify"
     return None
+
+
+def signer_name(member: Member, newest: EpochRecord) -> str:
+    """The name to show for a key. A replaced key may be stolen, so it is not the member's."""
+    number = newest.member_named(member.name)
+    is_replaced = number is not None and newest.members[number].identity != member.identity
+    return f"{member.name}'s former key" if is_replaced else member.name
 
 
 class RecordChain:

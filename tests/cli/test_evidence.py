@@ -93,10 +93,10 @@ def test_what_proves_nothing_is_refused(tmp_path: Path, proofs: object) -> None:
     assert result.output.startswith("Error: ")
 
 
-def successor(previous: EpochRecord, leader: int) -> CertifiedRecord:
+def successor(previous: EpochRecord, leader: int, **more: object) -> CertifiedRecord:
     """The next record, decided by three of the four members."""
     record = msgspec.structs.replace(
-        previous, epoch=previous.epoch + 1, previous=previous.hash(), leader=leader
+        previous, epoch=previous.epoch + 1, previous=previous.hash(), leader=leader, **more
     )
     scope = scope_of(GENESIS, previous)
     signed = slot_signing_bytes(scope, "slot-commit", previous.epoch, 0, record.hash())
@@ -146,6 +146,16 @@ def test_a_proof_of_a_later_epoch_holds_under_that_epochs_record(
     (tmp_path / "anchor.json").write_bytes(msgspec.json.encode(anchor))
     result = later(tmp_path, certified, "--anchor", str(tmp_path / "anchor.json"), stored=stored)
     assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_a_proof_against_a_replaced_key_does_not_name_the_member(tmp_path: Path) -> None:
+    """The key may have been stolen after the member stopped using it."""
+    rotated = msgspec.structs.replace(GENESIS.members[0], identity=ADMIN.public_key)
+    certified = successor(GENESIS, 1, members=(rotated, *GENESIS.members[1:]))
+    (tmp_path / "epochs.msgpack").write_bytes(records_file([certified]))
+    proof = Equivocation(header("a", SIGNERS[0]), header("b", SIGNERS[0]))
+    result = run(tmp_path, [shown(proof, "court-0")])
+    assert result.stdout.startswith("court-0's former key: equivocation in epoch 0"), result.output
 
 
 def test_a_proof_that_rests_on_false_records_is_refused(tmp_path: Path) -> None:

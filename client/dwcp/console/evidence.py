@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.console.monitor import Epochs
+from dwcp.epochs import signer_name
 from dwcp.fetch_status import ANSWER_BYTES_MAX
 from dwcp.http_body import read_body
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
@@ -84,7 +85,8 @@ def _checked(cluster: Epochs, judge: Judge, encoded: bytes) -> Proof | None:
     if number is None:
         return None
     liar = record.members[number]
-    return Proof(liar.name, liar.identity, statements(cluster.genesis, record, proof))
+    name = signer_name(liar, cluster.record)
+    return Proof(name, liar.identity, statements(cluster.genesis, record, proof))
 
 
 def statements(
