@@ -40,11 +40,11 @@ class Watching:
         url = f"http://127.0.0.1:{number}"
         return Member(f"test-{number}", key.public_key, digest("cert", b"s"), "127.0.0.1:1", url)
 
-    def next_record(self, members: Sequence[Member]) -> CertifiedRecord:
+    def next_record(self, members: Sequence[Member], **more: object) -> CertifiedRecord:
         """A record with these members, decided by a quorum of the current members."""
         genesis, before = self.members.genesis, self.checker.records.current
         record = replace(
-            before, epoch=before.epoch + 1, previous=before.hash(), members=tuple(members)
+            before, epoch=before.epoch + 1, previous=before.hash(), members=tuple(members), **more
         )
         scope = scope_of(genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 0, record.hash())

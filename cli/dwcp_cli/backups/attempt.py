@@ -21,13 +21,14 @@ import click
 from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
 from dwcp.wire.backup import BackupDamagedError, BackupHead, parts_of
-from dwcp.wire.records import Member
+from dwcp.wire.records import EpochRecord, Member
 from dwcp_cli import fetch_backup
 from dwcp_cli.admin import admin_key, follow, genesis_of, known_of
 from dwcp_cli.backups.catalog import Catalog, Chain
 from dwcp_cli.backups.errors import BackupError
 from dwcp_cli.backups.replay import Replay, Verified
 from dwcp_cli.backups.volumes import Volumes
+from dwcp_cli.backups.witnesses import Witnesses
 from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_replica.node.restore_backup import pieces_of
 
@@ -125,7 +126,8 @@ class Attempt:
 
     def _fetch(self, chain: Chain | None) -> Verified:
         """Download a full backup, or the next one of a chain, from a member that has a good one."""
-        members, index_min = asyncio.run(self._members())
+        record, members, index_min = asyncio.run(self._members())
+        witnesses = Witnesses(record)
         index_min = max(index_min, self._stored_index)
         problems = []
         replay: Replay | None = None
@@ -140,9 +142,14 @@ class Attempt:
             except BackupError as error:
                 problems.append(str(error))
             else:
-                if replay.index >= index_min and not replay.is_cut:
+                problem = witnesses.log_problem(replay)
+                if replay.index < index_min or replay.is_cut:
+                    problem = f"it lacks the entries after {replay.index}"
+                elif problem is None and chain is None:
+                    problem = witnesses.state_problem(replay, member)
+                if problem is None:
                     return replay.finish()
-                problems.append(f"{member.name}: it lacks the entries after {replay.index}")
+                problems.append(f"{member.name}: {problem}")
             replay = None
         raise NotTakenError(f"no member sent a valid backup: {'; '.join(problems)}. {_WAY_OUT}")
 
@@ -152,13 +159,13 @@ class Attempt:
         replay = Replay(self._genesis.hash(), ends_s=self._began_s + CHAIN_S_MAX)
         return replay.read(self._catalog, chain)
 
-    async def _members(self) -> tuple[list[Member], int]:
+    async def _members(self) -> tuple[EpochRecord, list[Member], int]:
         async with aiohttp.ClientSession() as http:
             try:
                 records = await follow(http, self._genesis, self._known, self._trust)
             except SystemExit:  # a schedule must outlive a cluster that is down
                 raise BadCluster(f"the cluster cannot be reached. {_WAY_OUT}") from None
-            return await fetch_backup.members_of(http, records, self._trust)
+            return records.current, *await fetch_backup.members_of(http, records, self._trust)
 
     async def _download(self, member: Member, after: int | None) -> None:
         async with aiohttp.ClientSession() as http:

@@ -77,12 +77,12 @@ class Replay:
         ends_s: float = math.inf,
     ) -> None:
         machine = load_machine(os.environ.get("DWCP_MACHINE"))
-        self._importer = Importer(MemoryRecords(), Ed25519Verifier(), machine)
+        self.importer = Importer(MemoryRecords(), Ed25519Verifier(), machine)
         self._genesis = genesis
         self._at_ms = at_ms
         self._out = out
         self._ends_s = ends_s
-        self._end = BackupEnd(None)
+        self.end = BackupEnd(None)
         self._reached = False
         self.is_cut = False
         """True if entries at the end were left out, so that no backup can follow."""
@@ -90,7 +90,7 @@ class Replay:
     @property
     def index(self) -> int:
         """The index of the last entry so far."""
-        return self._importer.index
+        return self.importer.index
 
     def read(self, catalog: Catalog, chain: Chain) -> Self:
         """Take the files of a chain, as far as they are needed."""
@@ -102,7 +102,7 @@ class Replay:
             if self._reached:
                 return self
         if self._at_ms is not None:
-            end = time_text(self._importer.stamp_ms / 1000)
+            end = time_text(self.importer.stamp_ms / 1000)
             raise BackupError(f"{catalog.storage.url(chain.last.name)} ends at {end}")
         return self
 
@@ -121,8 +121,8 @@ class Replay:
 
     def finish(self) -> Verified:
         """End the restore after the last file."""
-        self._use(self._end)
-        found = self._importer
+        self._use(self.end)
+        found = self.importer
         assert found.origin is not None, "a whole backup was read"
         return Verified(found.origin, found.revision, found.count, found.stamp_ms)
 
@@ -142,9 +142,9 @@ class Replay:
             case BackupEntries(entries) if self._at_ms is not None:
                 yield from self._split(entries, self._at_ms)
             case BackupEnd():
-                self._importer.prove(part)
-                self._check_start(self._importer.stamp_ms)
-                self._end = part
+                self.importer.prove(part)
+                self._check_start(self.importer.stamp_ms)
+                self.end = part
             case _:
                 yield part
 
@@ -164,7 +164,7 @@ class Replay:
             yield BackupLinks(tuple(entry.header for entry in entries))
 
     def _use(self, part: BackupPart) -> None:
-        self._importer.take(part)
+        self.importer.take(part)
         self.is_cut |= isinstance(part, BackupLinks)
         if self._out is not None:
             self._out.write(framed(part))

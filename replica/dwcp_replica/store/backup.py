@@ -27,7 +27,7 @@ from dwcp.wire.backup import (
     BackupPart,
     BackupRecords,
 )
-from dwcp.wire.chain import Entry, Header
+from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.envelope import Batch, batch_digest, decode_batch
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Origin, check_genesis, is_complete, scope_of
@@ -154,6 +154,20 @@ class Importer:
         """The agreed time of that entry, in Unix milliseconds."""
         return self._whole().stamp_ms
 
+    @property
+    def checkpoint(self) -> Certificate | None:
+        """The certificate of the state, or None if the entries start from the initial state."""
+        return None if self._head is None else self._head.checkpoint
+
+    def is_proven_since(self, record: EpochRecord, end: BackupEnd) -> bool:
+        """True if this record or a later one proves the last entry. `end` has passed `prove`."""
+        if self._chain is None or self._chain.record(record.epoch) != record:
+            return False
+        headers = [one.header for one in (end.certificate, self.checkpoint) if one is not None]
+        proven = {(one.index, one.hash()) for one in headers if one.epoch >= record.epoch}
+        proven |= {(one.start_index, one.start_hash) for one in self._chain.records[record.epoch :]}
+        return (self._index, self._top) in proven
+
     def take(self, part: BackupPart) -> None:
         """Process the next part.
 
@@ -222,7 +236,8 @@ class Importer:
         certificate = self._head.checkpoint
         return (self._index, ZERO_HASH if certificate is None else certificate.state)
 
-    def _record(self, epoch: int) -> EpochRecord:
+    def record(self, epoch: int) -> EpochRecord:
+        """The backup's record of an epoch. Raises BackupFaultError."""
         assert self._chain is not None, "begun"
         record = self._chain.record(epoch)
         if record is None:
@@ -230,8 +245,8 @@ class Importer:
         return record
 
     def _membership(self, epoch: int) -> Membership:
-        record = self._record(epoch)
-        return Membership(record, scope_of(self._record(0), record), self._verifier)
+        record = self.record(epoch)
+        return Membership(record, scope_of(self.record(0), record), self._verifier)
 
     def _take_epochs(self, records: tuple[CertifiedRecord, ...]) -> None:
         if self._chain is None:
@@ -307,7 +322,7 @@ class Importer:
             raise BackupFaultError("the backup's parts are not in order")
         self._link(header)
         if header.epoch != store.record.epoch:
-            store.enter(self._record(header.epoch))  # each epoch has its own clients and members
+            store.enter(self.record(header.epoch))  # each epoch has its own clients and members
         store.apply(header.index, batch_of(entry))
 
     def prove(self, end: BackupEnd) -> None:
