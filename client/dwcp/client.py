@@ -428,7 +428,9 @@ class Client(Calls):
             self._core.checker.peers, self._core.progress(ticket), reaches, deadline_ms
         )
         if missing := self._confirmations.missing:
-            what += f"; {missing} more must confirm epoch {self._core.checker.epoch}"
+            what += (
+                f"; no quorum has confirmed epoch {self._core.checker.epoch} ({missing} missing)"
+            )
         if self._core.cancel(ticket):
             return self._fail(ticket, errors.TimedOut(f"{what}. Nothing was sent. {_CHECK}"))
         may = f"{what}. It was sent and may be executed: read before you repeat it. {_CHECK}"
