@@ -43,6 +43,8 @@ def ensure(module: str, cache: Path | None = None) -> Path:
     """
     cache = cache or default_cache()
     finished = cache / f"{module}-{cache_key(module)}"
+    if finished.exists():
+        return finished  # another build may hold the lock for minutes
     with exclusive(cache):
         if not finished.exists():
             go = find_go(cache)
