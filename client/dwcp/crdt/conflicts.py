@@ -227,10 +227,11 @@ def settle(transaction: Transaction, conflict: Conflict, value: Value) -> None:
 
 def _objects(path: Path, place: MapObject) -> Iterator[tuple[Path, Object]]:
     for key in sorted(place.children):
-        for found in place.kinds(key):
-            yield (*path, key), found
+        for found in place.ordered(key):
             if isinstance(found, MapObject):
                 yield from _objects((*path, key), found)
+            elif found.present:
+                yield (*path, key), found
 
 
 def _conflict(document: Document, path: Path, register: Register, writes: _Writes) -> Conflict:

@@ -285,9 +285,14 @@ class MapObject(Object):
 
     def kinds(self, key: str) -> list[Object]:
         """The existing objects under a key, in the order of VIEW_PRECEDENCE."""
+        return [found for found in self.ordered(key) if found.present]
+
+    def ordered(self, key: str) -> Collection[Object]:
+        """Like `kinds`, but with the objects that were removed."""
         kinds = self.children.get(key, {})
-        ordered = (kinds[kind] for kind in VIEW_PRECEDENCE if kind in kinds)
-        return [found for found in ordered if found.present]
+        if len(kinds) == 1:
+            return kinds.values()
+        return [kinds[kind] for kind in VIEW_PRECEDENCE if kind in kinds]
 
     def remove(self, key: str, operations: Collection[int]) -> None:
         """Remove a key. Changes by these concurrent operations are kept."""
@@ -304,7 +309,18 @@ class MapObject(Object):
 
     def view(self) -> Value:
         """All existing objects as a dict of their JSON."""
-        return {key: found.view() for key, found in self.items()}
+        shown: dict[str, Value] = {}
+        for key in sorted(self._used):
+            for found in self.ordered(key):
+                # Asking a map for `present` would search its content again at every level.
+                if isinstance(found, MapObject):
+                    if (content := found.view()) or found.touched:
+                        shown[key] = content
+                        break
+                elif found.present:
+                    shown[key] = found.view()
+                    break
+        return shown
 
 
 def make_object(kind: Kind, orders: Orders) -> Object:

@@ -94,6 +94,14 @@ def test_what_was_removed_costs_nothing_any_more() -> None:
     assert cost_of_last(removed(SIZE)) == cost_of_last(removed(1))
 
 
+def test_reading_four_times_the_depth_is_at_most_four_times_the_work() -> None:
+    def cost(depth: int) -> int:
+        found = holding([[Make((str(at),) * depth, "lww") for at in range(10)]])
+        return lines(lambda: show(found, Resolutions(), 0))
+
+    assert cost(32) < 5 * cost(8)
+
+
 class TestBudget:
     @pytest.mark.parametrize(
         "edits",
