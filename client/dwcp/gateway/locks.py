@@ -34,6 +34,7 @@ UNKNOWN: Final = 2
 """The code of all errors of these services, as in etcd."""
 NOT_LEADER: Final = "election: not leader"
 NO_LEADER: Final = "election: no leader"
+NO_LEADER_KEY: Final = '"leader" field must be provided'
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
 """The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
@@ -61,13 +62,16 @@ async def campaign(backend: Backend, m: election.CampaignRequest) -> election.Ca
 
 async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.ProclaimResponse:
     """Election.Proclaim: updates the leader's value."""
-    put = PutRequest(m.leader.key, m.value, m.leader.lease)
+    _check_leader(m)
+    # without any lease, the leader would stay forever
+    put = PutRequest(m.leader.key, m.value, m.leader.lease or await _new_lease(backend))
     revision = await _if_leader(backend, m.leader, put)
     return election.ProclaimResponse(header=backend.header(revision))
 
 
 async def resign(backend: Backend, m: election.ResignRequest) -> election.ResignResponse:
     """Election.Resign: deletes the candidate's key if it still exists."""
+    _check_leader(m)
     gone = DeleteRangeRequest(m.leader.key)
     header, _ = await backend.ask(
         TxnRequest((_created(m.leader.key, m.leader.rev),), (gone,)), TxnResponse
@@ -101,6 +105,11 @@ async def observe(
                         header=backend.header(revision), kv=key_value(found)
                     )
         return
+
+
+def _check_leader(m: election.ProclaimRequest | election.ResignRequest) -> None:
+    if not m.HasField("leader"):
+        raise errors.Refused(UNKNOWN, NO_LEADER_KEY)
 
 
 async def _new_lease(backend: Backend) -> int:

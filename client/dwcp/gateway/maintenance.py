@@ -28,6 +28,7 @@ _ACTIONS: Final[tuple[Literal["GET", "ACTIVATE", "DEACTIVATE"], ...]] = (
 _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NOSPACE", "CORRUPT")
 DB_BYTES_MIN: Final = 20_480
 """The size that etcd reports for an empty store. Its clients divide by this number."""
+NEVER_COMPACTED: Final = -1
 BLOB_BYTES: Final = 1024 * 1024
 
 
@@ -80,7 +81,7 @@ async def hash_kv(backend: Backend, m: pb.HashKVRequest) -> pb.HashKVResponse:
     return pb.HashKVResponse(
         header=backend.header(header.revision),
         hash=_short(result.hash),
-        compact_revision=result.compact_revision,
+        compact_revision=result.compact_revision or NEVER_COMPACTED,
         hash_revision=result.hash_revision,
     )
 
@@ -130,7 +131,7 @@ async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListRe
         )
         for member in backend.client.record.members
     ]
-    return pb.MemberListResponse(header=backend.header(backend.newest), members=found)
+    return pb.MemberListResponse(header=backend.header(0), members=found)  # as in etcd
 
 
 _ELSEWHERE: Final = "members are changed in the cluster's manifest, not through etcd's API"

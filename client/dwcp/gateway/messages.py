@@ -49,13 +49,15 @@ def named(names: tuple[_T, ...], number: int, where: str) -> _T:
 def range_of(m: pb.RangeRequest) -> RangeRequest:
     """Convert a range request. Raises BadMessageError."""
     order, target = m.sort_order, m.sort_target
+    if not (0 <= order < len(_ORDERS) and 0 <= target < len(_SORT_TARGETS)):
+        raise BadMessageError("etcdserver: invalid sort option")
     return RangeRequest(
         m.key,
         m.range_end,
         m.limit,
         m.revision,
-        named(_ORDERS, order, "sort_order") if order else "NONE",
-        named(_SORT_TARGETS, target, "sort_target") if target else "KEY",
+        _ORDERS[order],
+        _SORT_TARGETS[target],
         m.serializable,
         m.keys_only,
         m.count_only,

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from client.gateway.harness import running
+from dwcp import errors
 from dwcp.gateway import locks
 from dwcp.gateway.proto import election_pb2 as election
 from dwcp.gateway.proto import lock_pb2 as lock
@@ -31,3 +34,16 @@ async def test_a_candidate_without_a_lease_gets_one() -> None:
         elected = await locks.campaign(found.backend, election.CampaignRequest(name=b"post"))
         await found.client.lease_revoke(elected.leader.lease)
         assert (await found.client.range("post/", "post0")).count == 0
+
+
+@in_loop
+async def test_a_leader_that_proclaims_without_its_lease_can_still_expire() -> None:
+    async with running() as found:
+        elected = await locks.campaign(found.backend, election.CampaignRequest(name=b"post"))
+        elected.leader.lease = 0
+        await locks.proclaim(found.backend, election.ProclaimRequest(leader=elected.leader))
+        assert (await found.client.range("post/", "post0")).kvs[0].lease
+        with pytest.raises(errors.Refused, match='"leader" field must be provided'):
+            await locks.proclaim(found.backend, election.ProclaimRequest())
+        with pytest.raises(errors.Refused, match='"leader" field must be provided'):
+            await locks.resign(found.backend, election.ResignRequest())

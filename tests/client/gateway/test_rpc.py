@@ -13,6 +13,7 @@ import pytest
 from google.protobuf.message import Message
 
 from client.gateway.harness import Running, running
+from dwcp.gateway import maintenance
 from dwcp.gateway.proto import auth_pb2, election_pb2, lock_pb2
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.services import METHODS, UNARY
@@ -94,7 +95,7 @@ def test_errors_have_etcds_codes_and_texts() -> None:
         assert (await fails("Auth.Authenticate", login))[0] == 9
         assert (await fails("Auth.UserAdd", pb.AuthUserAddRequest(name="a")))[0] == 12
         open_enum = pb.RangeRequest(key=b"k", sort_order=77)  # type: ignore[arg-type]
-        assert (await fails("KV.Range", open_enum))[0] == 3
+        assert await fails("KV.Range", open_enum) == (3, "etcdserver: invalid sort option")
         assert (await call(channel, "KV.Put", b"\xff\xff"))[0] is grpc.StatusCode.INVALID_ARGUMENT
         for node in found.loopback.nodes[:3]:
             await node.stop()
@@ -104,6 +105,16 @@ def test_errors_have_etcds_codes_and_texts() -> None:
         assert (code, text.split(":")[1]) == (14, " request timed out")
         codes = {code for path, code in found.metrics.requests.times if path.endswith("KV/Put")}
         assert codes == {"grpc-3", "grpc-14"}
+
+    with_channel(run)
+
+
+def test_revisions_that_do_not_exist_are_written_as_in_etcd() -> None:
+    async def run(found: Running, _channel: grpc.aio.Channel) -> None:
+        assert (await maintenance.hash_kv(found.backend, pb.HashKVRequest())).compact_revision == -1
+        assert not (
+            await maintenance.members(found.backend, pb.MemberListRequest())
+        ).header.revision
 
     with_channel(run)
 
