@@ -82,15 +82,20 @@ test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, whic
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes docs/reference/reliability.md
 	@DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
 
-long: lint ## larger counts: mutated frames, document histories, simulated runs (over an hour)
+long: lint ## larger counts: mutated frames, document histories, the fuzzer, simulated runs (about two hours)
 	@$(BIN)/pytest -q -n $(WORKERS) --timeout 600 -m long
 	@PYTHONPATH=tests $(BIN)/python -m replica.fuzz --frames 100000
 	@DWCP_FUZZ_FRAMES=100000 $(BIN)/pytest -q --timeout 36000 tests/client/gateway/test_rpc.py tests/client/gateway/test_server.py -k 'mutated or never'
 	@DWCP_CRDT_EXAMPLES=10000 $(BIN)/pytest -q --timeout 36000 tests/client/crdt
+	@$(MAKE) --no-print-directory fuzz
 	@$(BIN)/dwcp sim campaign --seconds 1500
 	@$(BIN)/dwcp sim explore --long
 	@DWCP_SIM_DIRECTED=100 $(BIN)/pytest -q --timeout 36000 tests/replica/sim/test_directed.py
 	@DWCP_SEQUENCES=2000 $(BIN)/pytest -q --timeout 36000 tests/replica/sim/test_sequences.py
+
+FUZZ_SECONDS := 1800
+fuzz: setup-dev ## send extreme operations for 30 minutes (FUZZ_SECONDS), and compare with etcd, which it builds
+	@PYTHONPATH=tests $(BIN)/python -m fuzzer --seconds $(FUZZ_SECONDS)
 
 sim: setup ## run the simulator with new seeds for a minute
 	@$(BIN)/dwcp sim campaign --seconds 60
@@ -125,4 +130,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/core/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long sim model docs generate reference release
+.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-kube e2e-all long fuzz sim model docs generate reference release

@@ -40,16 +40,27 @@ async def running(*, fast_reads: bool = False, accounts: bool = False) -> AsyncI
     async with loopback:
         key = loopback.members.client
         limits = Limits(retry_ms=200, read_ms=TIMEOUT_MS)
-        async with Client.connect(loopback.members.genesis, key, limits=limits) as client:
-            backend, metrics = Backend(client, timeout_ms=TIMEOUT_MS), GatewayMetrics()
-            runner = Gateway(Backends(backend), metrics).runner()
-            rpc = RpcServer(Backends(backend), metrics)
-            async with AsyncExitStack() as stack:
-                if accounts:
-                    backend.accounts = await stack.enter_async_context(
-                        open_accounts(client, TIMEOUT_MS, b"secret")
-                    )
-                port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
-                address = f"127.0.0.1:{port}"
-                backend.address = f"http://{address}"
-                yield Running(loopback, client, backend, metrics, backend.address, address)
+        async with (
+            Client.connect(loopback.members.genesis, key, limits=limits) as client,
+            serving(client, accounts=accounts) as (backend, metrics),
+        ):
+            address = backend.address.removeprefix("http://")
+            yield Running(loopback, client, backend, metrics, backend.address, address)
+
+
+@asynccontextmanager
+async def serving(
+    client: Client, *, accounts: bool
+) -> AsyncIterator[tuple[Backend, GatewayMetrics]]:
+    """Run a gateway for this client's cluster."""
+    backend, metrics = Backend(client, timeout_ms=TIMEOUT_MS), GatewayMetrics()
+    runner = Gateway(Backends(backend), metrics).runner()
+    rpc = RpcServer(Backends(backend), metrics)
+    async with AsyncExitStack() as stack:
+        if accounts:
+            backend.accounts = await stack.enter_async_context(
+                open_accounts(client, TIMEOUT_MS, b"secret")
+            )
+        port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
+        backend.address = f"http://127.0.0.1:{port}"
+        yield backend, metrics

@@ -11,7 +11,7 @@ import io
 import json
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -174,7 +174,7 @@ def to_json(item: Any) -> Any:
 
 
 @asynccontextmanager
-async def etcd(program: Path, place: Path) -> AsyncIterator[str]:
+async def etcd(program: Path, place: Path, *options: str) -> AsyncIterator[str]:
     """A real etcd server with one member."""
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     process = await asyncio.create_subprocess_exec(
@@ -198,6 +198,7 @@ async def etcd(program: Path, place: Path) -> AsyncIterator[str]:
         "error",
         "--log-outputs",
         "stderr",
+        *options,
         stderr=sys.stderr,
     )
     try:
@@ -206,7 +207,8 @@ async def etcd(program: Path, place: Path) -> AsyncIterator[str]:
                 await asyncio.sleep(0.1)
         yield client
     finally:
-        process.terminate()
+        with suppress(ProcessLookupError):
+            process.kill()
         await process.wait()
 
 

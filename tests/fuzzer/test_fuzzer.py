@@ -1,0 +1,101 @@
+"""A short run of the fuzzer finds nothing, covers every operation, and finds planted faults."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+from typing import Any, get_args
+
+import pytest
+
+from dwcp.crdt.sequence import ElementSequence
+from dwcp.gateway.services import METHODS
+from dwcp.wire.documents import Edit
+from dwcp.wire.operations import Operation, RangeRequest
+from dwcp.wire.strategies import StrategyName
+from dwcp.wire.switch import Switch
+from dwcp_replica.store import mvcc
+from fuzzer import differences
+from fuzzer.report import Report
+from fuzzer.rounds import run_round
+from fuzzer.values import Values
+
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-api.md").read_text()
+STORE = [f"store:{seed}:small" for seed in range(4)]
+DOCUMENTS = [f"documents:{seed}:small" for seed in range(3)]
+GATEWAY = [f"gateway:{seed}:small" for seed in range(3)]
+LIMIT_S = 2.0
+"""Twice the fuzzer's limit, because other tests share the processor's caches."""
+
+
+def short_run(rounds: Iterable[str]) -> Report:
+    """Run these rounds, up to the first with a finding."""
+    report = Report(limit_s=LIMIT_S, interrupt_s=LIMIT_S)
+    for name in rounds:
+        if not report.findings:
+            run_round(report, name)
+    return report
+
+
+def names(*unions: Any) -> set[str]:
+    return {getattr(one, "__name__", one) for union in unions for one in get_args(union)}
+
+
+def test_the_store_answers_every_kind_of_operation() -> None:
+    """If a kind is never accepted, tell `store._Round.learn` which values it needs."""
+    report = short_run(STORE)
+    assert not report.findings
+    # the fuzzer's cluster runs no machine of a user, so it refuses commands
+    assert names(Operation, Switch) - report.accepted.keys() == {"Command"}
+    assert report.sent["Command"]
+    assert report.accepted["Pull"]
+
+
+def test_documents_take_every_kind_of_edit_and_strategy() -> None:
+    report = short_run(DOCUMENTS)
+    assert not report.findings
+    assert not names(Edit, StrategyName) - report.accepted.keys()
+
+
+@pytest.mark.faults
+def test_it_finds_a_limit_that_is_too_large_for_islice(monkeypatch: pytest.MonkeyPatch) -> None:
+    fetch_max = mvcc._fetch_max
+
+    def one_more(request: RangeRequest) -> int | None:
+        return fetch_max(request) and request.limit + 1
+
+    monkeypatch.setattr(mvcc, "_fetch_max", one_more)
+    assert "exception: ValueError in mvcc.py:_gather" in short_run(STORE).findings
+
+
+def test_it_finds_a_cubic_search_among_siblings(monkeypatch: pytest.MonkeyPatch) -> None:
+    adopt = ElementSequence._adopt
+
+    def compare_all(self: ElementSequence, child: int, parent: int, *, right: bool) -> int | None:
+        siblings = vars(self).setdefault("children", {}).setdefault((parent, right), [])
+        lower = [one for one in siblings if (self._rank(one), one) < (self._rank(child), child)]
+        if not right:
+            _higher = [one for one in siblings if one not in lower]
+        siblings.append(child)
+        return adopt(self, child, parent, right=right)
+
+    monkeypatch.setattr(ElementSequence, "_adopt", compare_all)
+    assert {"slow: Insert", "slow: mixed edits"} & short_run(DOCUMENTS).findings.keys()
+
+
+def test_every_request_of_etcds_api_can_be_drawn() -> None:
+    values = Values(Random(0), 4096)
+    for method in METHODS.values():
+        drawn = [values.of(method.request.DESCRIPTOR, wide=n == 0) for n in range(100)]
+        given = {field.name for one in drawn for field, _ in method.request(**one).ListFields()}
+        assert given == set(method.request.DESCRIPTOR.fields_by_name), method.name
+
+
+def test_the_allowed_differences_are_those_on_the_page() -> None:
+    text = " ".join(PAGE.split())
+    assert not [quote for quote in differences.QUOTES if quote not in text]
+    calls = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
+    unknown = [one for one in calls if not any(quote in one for quote in differences.QUOTES)]
+    assert unknown == ["[below](#users-and-roles)"]
