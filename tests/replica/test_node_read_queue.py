@@ -94,3 +94,11 @@ def test_a_query_that_would_write_is_refused() -> None:
         found = read_query(Query(bytes(32), body, bytes(64)))
         assert isinstance(found, QueryBody) is is_fine
         assert is_fine or found[0] is RefusalReason.MALFORMED
+
+
+@in_loop
+async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None:
+    queue = ReadQueue(Store(GENESIS))
+    while queue.admits(query := _query(b"a", size=1024 * 1024)):
+        queue.hold(query)
+    assert queue.admits(_query(b"b", size=1024 * 1024))

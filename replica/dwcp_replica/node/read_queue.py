@@ -30,6 +30,7 @@ QUERIES_MAX: Final = 512
 QUERIES_PER_CLIENT_MAX: Final = 64
 BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for the bodies of all waiting queries."""
+BYTES_PER_CLIENT_MAX: Final = BYTES_MAX // 4
 SLICE_S_MAX: Final = 0.01
 """Reading yields to the event loop after this long."""
 
@@ -48,7 +49,7 @@ class ReadQueue:
         self._store = store
         self._queues: OrderedDict[bytes, deque[_Waiting]] = OrderedDict()
         self._held: Counter[bytes] = Counter()
-        self._held_bytes = 0
+        self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
 
     def admits(self, query: Query) -> bool:
@@ -56,20 +57,21 @@ class ReadQueue:
         return (
             self._held[query.client] < QUERIES_PER_CLIENT_MAX
             and self._held.total() < QUERIES_MAX
-            and self._held_bytes + len(query.body) <= BYTES_MAX
+            and self._held_bytes[query.client] + len(query.body) <= BYTES_PER_CLIENT_MAX
+            and self._held_bytes.total() + len(query.body) <= BYTES_MAX
         )
 
     def hold(self, query: Query) -> None:
         """Count an incoming query, until `leave`."""
         self._held[query.client] += 1
-        self._held_bytes += len(query.body)
+        self._held_bytes[query.client] += len(query.body)
 
     def leave(self, query: Query) -> None:
         """Stop counting a query that was answered or dropped."""
         self._held[query.client] -= 1
+        self._held_bytes[query.client] -= len(query.body)
         if not self._held[query.client]:
-            del self._held[query.client]
-        self._held_bytes -= len(query.body)
+            del self._held[query.client], self._held_bytes[query.client]
 
     def enter(self, query: Query, body: QueryBody, then: Callable[[int, int, bytes], None]) -> None:
         """Queue a counted query. `then` gets the index, the revision and the encoded results."""

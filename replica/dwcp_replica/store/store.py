@@ -18,7 +18,7 @@ The whole state is in `Records`. The first byte of a key is the kind of record:
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from typing import Final, assert_never
@@ -85,6 +85,7 @@ from dwcp_replica.store.sessions import (
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
+"""For each client, so that one cannot push out the answers that another waits for."""
 _PUT: Final = PutResponse()
 _DEFERRED: Final = Deferred()
 _NO_MACHINE: Final = Failure(
@@ -148,7 +149,7 @@ class Store:
         """The record of the epoch whose entries are being executed."""
         self._start_index = self.applied_index = genesis.start_index
         self.stamp_ms = 0
-        self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
+        self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
         self._spent: Counter[bytes] = Counter()
         """The work that each client has done in the current entry."""
@@ -187,6 +188,8 @@ class Store:
         self.modes.enter(record)
         self._keys.leases.enter(record)
         self._keys.access.clients = frozenset(client.key for client in record.clients)
+        for former in self._refused.keys() - self._keys.access.clients:
+            del self._refused[former]
 
     def apply(self, index: int, batch: Batch) -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""
@@ -231,7 +234,7 @@ class Store:
             case Refused(reason, failure, final=True):
                 return Refusal(reason, failure)
             case _:
-                return self._refused.get(request)
+                return self._refused[envelope.client].get(request)
 
     def is_settled(self, envelope: Envelope) -> bool:
         """True if a request was answered or will never be executed, so nobody need order it."""
@@ -491,9 +494,10 @@ class Store:
         self, client: bytes, body: EnvelopeBody, request: bytes, failure: Failure
     ) -> Outcome:
         results = encode_results((EnvelopeFailure(failure.code, failure.message),))
-        outcome = self._refused[request] = self._outcome(client, body, request, results)
-        if len(self._refused) > REFUSED_REMEMBERED_MAX:
-            self._refused.popitem(last=False)
+        remembered = self._refused[client]
+        outcome = remembered[request] = self._outcome(client, body, request, results)
+        if len(remembered) > REFUSED_REMEMBERED_MAX:
+            del remembered[next(iter(remembered))]
         return outcome
 
     def _repeat(self, client: bytes, body: EnvelopeBody, reply: StoredReply) -> Outcome:

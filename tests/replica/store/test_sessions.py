@@ -20,6 +20,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, SessionLimits, StoreLimits
 from dwcp_replica.store.sessions import ANSWER_DROPPED
+from dwcp_replica.store.store import REFUSED_REMEMBERED_MAX
 from replica.store.driver import (
     ALICE,
     BOB,
@@ -194,6 +195,15 @@ def test_a_refusal_is_repeated() -> None:
         outcome = driver.one(item)
         driver.apply()
         assert driver.lookup(item) == outcome
+
+
+def test_a_client_cannot_push_out_the_refusals_of_another() -> None:
+    driver = Driver()
+    item = envelope(driver.open(), 65, PUT)
+    outcome = driver.one(item)
+    flood = (envelope(9, n + 1, PUT, signer=BOB) for n in range(REFUSED_REMEMBERED_MAX + 1))
+    driver.apply(*flood)
+    assert driver.lookup(item) == outcome
 
 
 def test_unknown_foreign_and_closed_sessions_look_alike() -> None:
