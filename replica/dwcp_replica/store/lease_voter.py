@@ -37,6 +37,8 @@ POLL_MS: Final = 50
 """How often the caller should call `poll`."""
 GAP_MS: Final = 100
 """The minimum time between two votes."""
+GIVE_UP_MS: Final = 10_000
+"""After this long, a new vote replaces one that was not counted, since it may have failed."""
 OUTAGE_MS_MIN: Final = 3000
 """An outage lasts this long, and at least one and a half request timeouts."""
 RENEWALS_PER_POLL: Final = 4096
@@ -57,7 +59,7 @@ class LeaseVoter:
         self._store = store
         self._replay_upto = core.standing().final
         self._polled_ms: int | None = None
-        self._epoch = self._sequence = self._next_ms = 0
+        self._epoch = self._sequence = self._sent_ms = 0
         self._waiting: dict[bytes, frozenset[int]] = {}
         """The leases that each waiting request renews, by its signature."""
         self._start_over(0)
@@ -128,10 +130,11 @@ class LeaseVoter:
     def _vote(self, keys: KeyStore, now_ms: int, signer: Signer) -> Envelope | None:
         me, voters = signer.public_key, keys.leases.voters()
         counted = voters[me].sequence if me in voters else 0
-        if self._sent is not None and self._sent.client == me and counted < self._sequence:
+        is_waiting = counted < self._sequence and now_ms - self._sent_ms < GIVE_UP_MS
+        if self._sent is not None and self._sent.client == me and is_waiting:
             return self._sent
         self._sent = None
-        if now_ms < self._next_ms:
+        if now_ms - self._sent_ms < GAP_MS:
             return None
         sequence = max(self._sequence, counted) + 1
         if self._first is None:
@@ -144,7 +147,7 @@ class LeaseVoter:
             halfway = self._due(keys, now_ms, me, voters, expired=False)
             if not expired and not halfway:
                 return None
-        self._sequence, self._next_ms = sequence, now_ms + GAP_MS
+        self._sequence, self._sent_ms = sequence, now_ms
         vote = LeaseVote(sequence, self._first, now_ms - self._since_ms, expired, halfway)
         self._sent = member_envelope(self._genesis, signer, vote)
         return self._sent

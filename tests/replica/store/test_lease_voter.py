@@ -15,6 +15,8 @@ from dwcp.wire.operations import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
     PutRequest,
 )
 from dwcp.wire.peer import Forward
@@ -26,7 +28,7 @@ from dwcp_replica.sim.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_replica.sim.run import Simulation
 from dwcp_replica.sim.world import Link, Machine
 from dwcp_replica.store import Store
-from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
+from dwcp_replica.store.lease_voter import GIVE_UP_MS, POLL_MS, LeaseVoter
 from dwcp_replica.store.leases import KEYS_PER_VOTE
 from replica.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
@@ -39,22 +41,25 @@ class Alone:
     """The only member of a cluster. Its votes are executed at once."""
 
     def __init__(self) -> None:
-        self._signer = Ed25519Signer(b"m" * 32)
-        member = structs.replace(GENESIS.members[0], identity=self._signer.public_key)
+        self.signer = Ed25519Signer(b"m" * 32)
+        member = structs.replace(GENESIS.members[0], identity=self.signer.public_key)
         genesis = structs.replace(GENESIS, members=(member,), trust="Crash", protocol="raft")
-        core = Replica(genesis=genesis, me=0, signer=self._signer, verifier=Ed25519Verifier())
+        core = Replica(genesis=genesis, me=0, signer=self.signer, verifier=Ed25519Verifier())
         self.store = Store(genesis)
         self.keys = self.store.key_store
         self.voter = LeaseVoter(genesis.hash(), core, self.store)
         self.votes: list[Envelope] = []
+        self.lost: set[Envelope] = set()
         self.now_ms = 0
+        self.stamp_ms = NOW_MS
 
     def wait(self, for_ms: int) -> None:
         for _ in range(for_ms // POLL_MS):
             self.now_ms += POLL_MS
-            if (vote := self.voter.poll(self.now_ms, self._signer)) is not None:
+            if (vote := self.voter.poll(self.now_ms, self.signer)) not in {None, *self.lost}:
+                assert vote is not None
                 self.votes.append(vote)
-                self.store.apply(self.store.applied_index + 1, Batch(NOW_MS, (vote,)))
+                self.store.apply(self.store.applied_index + 1, Batch(self.stamp_ms, (vote,)))
 
 
 def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client() -> None:
@@ -102,7 +107,34 @@ def test_a_member_that_was_not_running_gives_leases_their_full_time() -> None:
     alone.keys.execute(LeaseGrantRequest(2, 1), 1000)
     alone.wait(1500)
     alone.now_ms += 60_000
+    alone.stamp_ms += 60_000
     alone.wait(2000)
+    assert alone.keys.keys.head.leases == 1
+    alone.wait(PROMPT_MS)
+    assert alone.keys.keys.head.leases == 0
+
+
+def test_after_an_outage_clients_are_told_the_full_time() -> None:
+    alone = Alone()
+    alone.keys.advance(NOW_MS)
+    alone.keys.execute(LeaseGrantRequest(10, 1), 1000)
+    alone.wait(9000)
+    alone.now_ms += 60_000
+    alone.stamp_ms += 69_000
+    alone.wait(PROMPT_MS)
+    answer, _ = alone.keys.execute(LeaseTimeToLiveRequest(1), 1000)
+    assert answer == LeaseTimeToLiveResponse(1, 10, 10)
+
+
+def test_a_vote_that_is_never_counted_is_replaced() -> None:
+    alone = Alone()
+    alone.keys.execute(LeaseGrantRequest(2, 1), 1000)
+    alone.wait(1500)
+    alone.now_ms += 1000
+    vote = alone.voter.poll(alone.now_ms, alone.signer)
+    assert vote is not None
+    alone.lost.add(vote)
+    alone.wait(GIVE_UP_MS - POLL_MS)
     assert alone.keys.keys.head.leases == 1
     alone.wait(PROMPT_MS)
     assert alone.keys.keys.head.leases == 0
