@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dwcp import Client
-from dwcp.wire.envelope import Envelope
+from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.leases import LeaseVote
 from dwcp.wire.peer import Forward
 from dwcp.wire.records import Parameters, Protocol
@@ -27,8 +27,8 @@ LIES: Final = {
     "honest": "does not lie",
     "early": "moves the time ahead by 25 s, and votes at once that every lease has expired",
     "forever": "never votes, and lets the time stand still and then jump, as in an outage",
-    "censor": "never votes, and ignores the votes of the others",
-    "delay": "never votes, and holds each vote of the others for 90 % of the timeout",
+    "censor": "never votes, and ignores the others' votes that end a lease",
+    "delay": "never votes, and holds the others' votes that end a lease for 90 % of the timeout",
 }
 
 
@@ -40,8 +40,10 @@ class Ended:
     view: int
 
 
-def _is_vote(envelope: Envelope) -> bool:
-    return b"lease_vote" in envelope.body
+def _ends_a_lease(envelope: Envelope) -> bool:
+    """A liar that holds other votes, too, is replaced sooner."""
+    operations = decode_body(envelope.body).operations
+    return any(isinstance(one, LeaseVote) and one.expired for one in operations)
 
 
 def _possess(liar: RunningReplica, lie: str) -> None:
@@ -63,10 +65,11 @@ def _possess(liar: RunningReplica, lie: str) -> None:
                 event = Tick(now_ms, wall_ms + 25_000)
             case Tick(now_ms, wall_ms) if lie == "forever":
                 event = Tick(now_ms, wall_ms - (wall_ms - began_ms) % 6000)
-            case Submit(envelope) if _is_vote(envelope) and lie != "early":
+            case Submit(envelope) if b"lease_vote" in envelope.body and lie != "early":
                 return Ready()
             case Received(_, Forward(envelopes)) if lie in ("censor", "delay"):
-                votes = [one.sig for one in envelopes if _is_vote(one) and one.sig not in released]
+                ending = (one.sig for one in envelopes if _ends_a_lease(one))
+                votes = [sig for sig in ending if sig not in released]
                 if votes and lie == "delay":
                     asyncio.get_running_loop().call_later(hold_s, release, event, votes)
                 if votes:
