@@ -1,7 +1,7 @@
 """Valid operations that are as costly as their author can make them.
 
 Each shape maps a size to a history: the edits of several operations, of which each follows the one
-before (reference 1). The last operation is the costly one.
+before (reference 1), and ranks before it among siblings. The last one is the costly one.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def operation(
 def operations(history: History) -> list[Operation]:
     made: list[Operation] = []
     for edits in history:
-        made.append(operation(edits, made[-1:], len(made) + 1))
+        made.append(operation(edits, made[-1:], len(made) + 1, author=max(0, 3 - len(made))))
     return made
 
 
@@ -73,14 +73,17 @@ def right_siblings(size: int) -> History:
 
 
 def siblings_of_a_right_chain(size: int) -> History:
-    """Each new child belongs after all the rest of the chain."""
-    return [[text("x" * size), *(child(0, at, right=True) for at in reversed(range(size)))]]
+    """Each new child belongs after all the rest of a chain, which left children have cut up."""
+    cuts = [child(0, at, right=False) for at in range(size // 2)]
+    return [
+        [text("x" * (size // 2)), *cuts, *(child(0, at, right=True) for at in range(size // 2))]
+    ]
 
 
 def siblings_of_a_left_chain(size: int) -> History:
-    """Each new child belongs before all the rest of the chain, if its operation ranks first."""
+    """Each new child belongs before all the rest of the chain."""
     chain = [text("x"), *(child(0, at, right=False) for at in range(size))]
-    return [chain, [child(1, at, right=False) for at in shuffled(size)]]
+    return [chain, [child(1, at, right=False) for at in range(size)]]
 
 
 def cuts_of_deleted_text(size: int) -> History:
