@@ -15,7 +15,7 @@ import pytest
 
 from client.members import Members
 from dwcp.client import Client
-from dwcp.crdt import Document, Operation, Rules, make_receipt
+from dwcp.crdt import Document, Operation, Rules, make_receipt, sync
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.receipts import Voters
 from dwcp.crdt.sync import SyncState, generate
@@ -239,3 +239,18 @@ async def test_sending_an_operation_again_gets_no_early_receipt(tmp_path: Path) 
         member.take(1, FULL, 1000)
         assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
         assert not member.waits_for_disk(member.store.document("notes"))
+
+
+@in_loop
+async def test_operations_are_saved_though_the_rest_of_their_message_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise they would get receipts, and be gone after a restart."""
+    monkeypatch.setattr(sync, "_take_summary", lambda *_: 1 / 0)
+    async with member_at(tmp_path) as member:
+        member.connect(1, Deaf())
+        with pytest.raises(ZeroDivisionError):
+            member.take(1, FULL, 1000)
+        assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
+    async with member_at(tmp_path) as member:
+        assert member.store.find("notes").view() == NOTES.view()

@@ -238,7 +238,7 @@ class MemberDocuments:
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """Apply operations. Returns receipts for the valid ones, once they are durable."""
         for operation in operations:
-            self._keep(self.gossip.deliver(operation))
+            self._merge(document, partial(self.gossip.deliver, operation))
         names = [operation.hash() for operation in operations]
         await self._durable(names)
         receipts = (self._receipt(document, name) for name in names)
@@ -264,7 +264,7 @@ class MemberDocuments:
             elif not self.quotas.within([operation]):
                 self._metrics.document_refused.labels("quota").inc()
             else:
-                self._keep(self.gossip.deliver(operation))
+                self._merge(request.document, partial(self.gossip.deliver, operation))
 
     # --- readers --------------------------------------------------------------------------------
 
@@ -337,12 +337,26 @@ class MemberDocuments:
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
-        heard = self.gossip.receive(link, message, size_bytes, _now_ms())
-        self._keep(heard)
+        receive = partial(self.gossip.receive, link, message, size_bytes, _now_ms())
+        heard = self._merge(message.document, receive)
         if link < CLIENTS and len(heard.applied) < len(message.operations):
             graph = self.store.find(message.document).graph
             count = sum(operation.hash() not in graph for operation in message.operations)
             self._wasted.charge(link, count * CHECK_S, time.monotonic())
+
+    def _merge(self, document: str, work: Callable[[], Heard]) -> Heard:
+        """Do work that may apply operations to a document, and schedule these for saving."""
+        count = len(self.store.find(document).graph)
+        try:
+            heard = work()
+        except Exception:
+            # An operation that is in the document but not pending counts as durable.
+            if applied := tuple(self.store.find(document).graph.hashes[count:]):
+                self._keep(Heard(document, applied))
+                self.gossip.renewed(document)
+            raise
+        self._keep(heard)
+        return heard
 
     def _keep(self, heard: Heard) -> None:
         """Schedule the applied operations for saving."""
