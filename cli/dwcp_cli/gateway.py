@@ -316,6 +316,22 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
     show({"name": name, "client": client, "line": line}, line)
 
 
+@click.command()
+@data_option(help="Directory with genesis.msgpack and an administrator's client.key.")
+@timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
+@RESULT
+def disable_auth(data_dir: Path, timeout_s: float) -> None:
+    """Disable the gateways' authentication without root's password. Users and roles are kept.
+
+    Until you run `etcdctl auth enable`, anyone who reaches a gateway has its client's permissions.
+    """
+    from dwcp.gateway.account_store import disable_authentication
+    from dwcp_cli.data import with_client
+
+    with_client(data_dir, timeout_s, disable_authentication)
+    show({"enabled": False}, "Authentication is disabled.")
+
+
 def _password() -> str:
     """Prompt twice on a terminal, without echo. Otherwise read the first line of stdin."""
     if sys.stdin.isatty():

@@ -45,6 +45,9 @@ COMMANDS: Final = {
     "gateway-user": Lazy(
         "dwcp_cli.gateway", "gateway_user", "Add a user to the gateway's user file."
     ),
+    "disable-auth": Lazy(
+        "dwcp_cli.gateway", "disable_auth", "Disable authentication if root's password is lost."
+    ),
     "console": Lazy("dwcp_cli.console", "console", "Serve the web console on Kubernetes."),
     "migrate": Lazy("dwcp_cli.migrate.command", "migrate", "Move from etcd to DWCP."),
     "admin": Lazy(

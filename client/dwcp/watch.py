@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 from dwcp import errors
 from dwcp.broadcast import Interest, News, Streams
@@ -28,6 +28,16 @@ EVENTS_WAITING_MAX: Final = 1000
 """A watch pauses while this many events wait for its consumer."""
 FORGIVE_S: Final = 1.0
 """The period in which each member's empty pages are limited."""
+
+
+class Guard(Protocol):
+    """Decides whether a watch's consumer may still get its news."""
+
+    def permits_now(self) -> bool:
+        """True if it may. False if `permit` has to decide."""
+
+    async def permit(self) -> None:
+        """Return if it may. Raises errors.DWCPError."""
 
 
 class Watch:
@@ -60,6 +70,7 @@ class Watch:
         self._is_awaited = False
         self.shortcut: Callable[[News], bool] | None = None
         """Gets news first while the consumer waits. If it returns True, the consumer sleeps on."""
+        self.guard: Guard | None = None
 
     @property
     def revision(self) -> int:
@@ -112,6 +123,8 @@ class Watch:
                 await self._filled.wait()
             finally:
                 self._is_awaited = False
+        if self.guard is not None and not self.guard.permits_now():
+            await self.guard.permit()
         news = self._news.popleft()
         self._taken = news.revision
         self._events -= len(news.events)
@@ -134,7 +147,9 @@ class Watch:
         """See Subscriber."""
         if not news.events and not self._progress:
             return
-        if self._is_awaited and not self._news and self.shortcut and self.shortcut(news):
+        is_next = self._is_awaited and not self._news
+        is_permitted = self.guard is None or self.guard.permits_now()
+        if is_next and is_permitted and self.shortcut and self.shortcut(news):
             self._taken = news.revision
             return
         if self._news and not self._news[-1].events:

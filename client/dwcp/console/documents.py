@@ -121,22 +121,27 @@ class Documents:
         """
         if not 0 < len(name) <= NAME_MAX:
             raise errors.Refused(errors.INVALID_ARGUMENT, f"a name has 1 to {NAME_MAX} characters")
-        place = f"documents/{name}".encode()
-        backend.check(PutRequest(place) if write else RangeRequest(place))
+        place = _key_of(name)
+        await backend.rights.permit(PutRequest(place) if write else RangeRequest(place))
         key = backend.client, name
         found = self._open.get(key)
         if found is None:
             doc = backend.client.doc(name)
             # An edit on an old version would look as if this client's key was used twice.
             await doc.synced(SYNC_MS)
-            found = self._open.setdefault(key, OpenDocument(backend, doc))
+            found = self._open.setdefault(key, OpenDocument(backend, doc, place))
         return found
+
+
+def _key_of(name: str) -> bytes:
+    return f"documents/{name}".encode()
 
 
 class OpenDocument:
     """One replica, and the latest versions that windows may have seen."""
 
-    def __init__(self, backend: Backend, doc: Doc) -> None:
+    def __init__(self, backend: Backend, doc: Doc, key: bytes) -> None:
+        self._key = key
         self._backend = backend
         self._doc = doc
         self._heads: list[bytes] | None = None
@@ -144,9 +149,10 @@ class OpenDocument:
         self._version = time.time_ns() // 1_000_000  # above those from before a restart
         self._texts: OrderedDict[int, dict[Path, Runs]] = OrderedDict()
 
-    async def versions(self) -> AsyncIterator[bytes]:
-        """JSON of the present version, and of each later one."""
+    async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
+        """JSON of the present version, and of each later one that the reader may see."""
         async for _ in self._doc.changes():
+            await reader.rights.permit(RangeRequest(self._key))
             yield msgspec.json.encode(self._paper())
 
     async def edit(self, edit: Splice | Assign | Make | Remove) -> int:

@@ -178,17 +178,21 @@ async def edit(backend: Backend, wanted: Edit) -> int:
 
 
 async def leases(backend: Backend) -> list[LeaseRow]:
-    """All leases, in order of expiry."""
+    """The leases whose keys the user may read, in order of expiry."""
     _, found = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
-    asked = (
-        backend.ask(LeaseTimeToLiveRequest(one, keys=True), LeaseTimeToLiveResponse)
-        for one in found.leases[:LEASES_MAX]
-    )
-    return [
-        LeaseRow(f"{one.id:x}", one.ttl, one.granted_ttl, one.keys)
-        for _, one in await asyncio.gather(*asked)
-        if one.ttl >= 0
-    ]
+    rows = await asyncio.gather(*(_lease(backend, one) for one in found.leases[:LEASES_MAX]))
+    return [row for row in rows if row is not None]
+
+
+async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
+    try:
+        asked = LeaseTimeToLiveRequest(lease, keys=True)
+        _, one = await backend.ask(asked, LeaseTimeToLiveResponse)
+    except errors.Refused as refused:
+        if refused.code != errors.PERMISSION_DENIED:
+            raise
+        return None
+    return LeaseRow(f"{one.id:x}", one.ttl, one.granted_ttl, one.keys) if one.ttl >= 0 else None
 
 
 async def revoke(backend: Backend, lease: str) -> None:

@@ -118,10 +118,12 @@ class Console:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse requests from other web pages, and return errors as JSON."""
+        """Refuse requests from other web pages and from strangers, and return errors as JSON."""
         if (reason := refusal(request, self._site.host_names())) is not None:
             return _problem(403, reason)
         try:
+            if request.match_info.http_exception is None:
+                await self._site.admit(request)
             return await handler(request)
         except msgspec.DecodeError as error:
             return _problem(400, str(error))
@@ -163,7 +165,7 @@ class Console:
 
     async def _login(self, request: web.Request) -> web.Response:
         given = _decode_login(await request.read())
-        token = await self._site.sign_in(given.name, given.password)
+        token = await self._site.sign_in(request, given.name, given.password)
         response = _json({})
         set_session(request, response, token, TOKEN_S)
         return response
@@ -188,7 +190,7 @@ class Console:
     async def _has_backend(self, request: web.Request, backend: Backend) -> bool:
         with suppress(errors.DWCPError):
             now = await self._backend(request)
-            return (now.client, now.user) == (backend.client, backend.user)
+            return now.client is backend.client
         return False
 
     async def _keys(self, request: web.Request) -> web.Response:
@@ -223,7 +225,7 @@ class Console:
         backend = await self._backend(request)
         found = await self._documents.open(backend, request.query.get("name", ""))
         is_allowed = partial(self._has_backend, request, backend)
-        return await _stream(request, found.versions(), is_allowed)
+        return await _stream(request, found.versions(backend), is_allowed)
 
     async def _edit_document(self, request: web.Request) -> web.Response:
         wanted = _decode_document_edit(await request.read())

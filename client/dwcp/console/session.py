@@ -41,15 +41,16 @@ async def session_of(backend: Backend) -> Session:
     access = await backend.client.access(key, timeout_ms=backend.timeout_ms)
     rights = None if access is None else _rights(access.grants)
     admin = access is None or access.admin
-    if backend.user is not None and backend.accounts is not None:
-        accounts = backend.accounts.accounts
-        if not accounts.is_root(backend.user):
-            roles = accounts.user(backend.user).roles
+    user = backend.rights.user()
+    if user is not None and backend.accounts is not None:
+        accounts = backend.accounts.current()
+        if not accounts.is_root(user):
+            roles = accounts.user(user).roles
             rights = _rights(one for role in roles for one in accounts.role(role))
             admin = False
-    signs_in = backend.logins is not None or backend.user is not None
+    named = user if backend.logins is None else None  # users from a file go by their client
     cluster = f"{record.namespace}/{record.cluster}"
-    return Session(cluster, backend.user or "", client, signs_in, admin, rights)
+    return Session(cluster, named or "", client, user is not None, admin, rights)
 
 
 def _rights(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:

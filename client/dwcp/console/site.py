@@ -17,10 +17,19 @@ from dwcp.console.monitor import Monitor, Status
 from dwcp.console.session import Session, session_of
 from dwcp.gateway.auth import authenticate
 from dwcp.gateway.backend import UNIMPLEMENTED, Backend
-from dwcp.gateway.backends import Backends, Caller, common_name_of
+from dwcp.gateway.backends import Backends
 from dwcp.gateway.proto.rpc_pb2 import AuthenticateRequest
+from dwcp.gateway.rights import NEEDS, Need
+from dwcp.gateway.tokens import caller_of
 
 UNAUTHENTICATED: Final = 16
+ONLY_ADMINS: Final = "only administrators can change the cluster"
+
+
+def method_of(request: web.Request) -> str:
+    """The name of a request's route in the table of rights (dwcp.gateway.rights)."""
+    _, is_api, name = request.path.partition("/api/")
+    return f"Console.{name if is_api else 'page'}"
 
 
 class Site(Protocol):
@@ -36,7 +45,10 @@ class Site(Protocol):
     async def run(self) -> None:
         """Do background work until cancelled."""
 
-    async def sign_in(self, name: str, password: str) -> str:
+    async def admit(self, request: web.Request) -> None:
+        """Refuse a caller who may not use the route. Every request passes this first."""
+
+    async def sign_in(self, request: web.Request, name: str, password: str) -> str:
         """The value of the session cookie."""
 
     def sign_out(self, request: web.Request) -> None:
@@ -79,10 +91,14 @@ class GatewaySite:
         """Watch the members."""
         await self._monitor.run()
 
-    async def sign_in(self, name: str, password: str) -> str:
+    async def admit(self, request: web.Request) -> None:
+        """The same check as for a method of etcd's API."""
+        await self.backend(request)
+
+    async def sign_in(self, request: web.Request, name: str, password: str) -> str:
         """A token, as etcd's clients get it."""
         asked = AuthenticateRequest(name=name, password=password)
-        return (await authenticate(self._backends.own, asked)).token
+        return (await authenticate(await self.backend(request), asked)).token
 
     def sign_out(self, request: web.Request) -> None:
         """Tokens are signed, so the gateway has nothing to forget."""
@@ -103,18 +119,20 @@ class GatewaySite:
 
     async def backend(self, request: web.Request) -> Backend:
         """The same backend that the user gets through etcd's API."""
-        caller = Caller(request.cookies.get(COOKIE, ""), common_name_of(request.transport))
+        caller = caller_of(request.cookies.get(COOKIE, ""), request.transport)
         try:
-            return await self._backends.choose("KV", caller)
+            return await self._backends.choose(method_of(request), caller)
         except errors.Refused as error:
-            raise errors.Refused(UNAUTHENTICATED, str(error)) from None
+            if error.code != errors.PERMISSION_DENIED:
+                raise errors.Refused(UNAUTHENTICATED, str(error)) from None
+            if NEEDS.get(method_of(request)) is Need.ROOT:
+                raise errors.Refused(error.code, ONLY_ADMINS) from None
+            raise
 
     async def actions(self, request: web.Request) -> Actions:
-        """For administrators only."""
+        """Only if the user's client is an administrator: actions use the admin key."""
         if not (await self.session(request)).admin:
-            raise errors.Refused(
-                errors.PERMISSION_DENIED, "only administrators can change the cluster"
-            )
+            raise errors.Refused(errors.PERMISSION_DENIED, ONLY_ADMINS)
         if self._actions is None:
             raise errors.Refused(
                 UNIMPLEMENTED,

@@ -11,6 +11,7 @@ acts as that client. Bind it to localhost or run it as a sidecar.
 | `messages` | etcd's messages to operations and back |
 | `backend` | requests to the cluster, as one of its clients |
 | `backends` | which client a caller acts as |
+| `rights` | what a caller may do: the one check for all ways in |
 | `keys`, `watches`, `locks`, `auth`, `maintenance` | etcd's services |
 | `batches` | batches the waiting requests of a stream |
 | `etcd_snapshot`, `bolt` | a snapshot that etcd can restore |

@@ -1,133 +1,225 @@
-"""Stores the accounts in the cluster. Every gateway watches them and can change them.
+"""A gateway's copy of the cluster's accounts. Every gateway can change them.
 
-Gateways hide their key, like all keys that start with 16 bytes of 255. These keys sort last, so
-hiding them only shortens an interval.
+The accounts are no key (dwcp.wire.accounts), so they cannot be watched. A gateway asks for their
+version twice a second, with a read that skips the log. If it gets no answer, its copy expires, and
+it answers no caller until it has read them again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Final, TypeVar
+import math
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final
 
 import msgspec
 
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.gateway.accounts import Accounts, Change
-from dwcp.gateway.tokens import NO_NAME, Tokens
-from dwcp.wire.operations import (
-    Compare,
-    DeleteRangeRequest,
-    KeyValue,
-    Operation,
-    PutRequest,
-    RangeRequest,
-    TxnOperation,
-    TxnRequest,
-)
+from dwcp.gateway.tokens import NO_NAME, Caller, Tokens
+from dwcp.outcomes import Answered
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 
-HIDDEN: Final = b"\xff" * 16
-"""This key and all later ones are hidden from etcd's clients."""
-KEY: Final = HIDDEN + b"dwcp/accounts"
-RETRY_S: Final = 0.5
+READ_EVERY_S: Final = 0.5
+READ_GAP_S_MIN: Final = 0.02
+"""Logins cause additional reads, and anyone can try to log in."""
+VALID_S: Final = 5.0
 TRIES: Final = 20
-RESERVED: Final = "keys that begin with 16 bytes of 255 are reserved for the gateway"
-_INTERVALS: Final = (RangeRequest, DeleteRangeRequest)
-_Interval = TypeVar("_Interval", bound=RangeRequest | DeleteRangeRequest | Compare)
+UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
+NO_ADMIN: Final = (
+    "the gateway's client may not read the cluster's users: give it `admin: true` in spec.access, "
+    "or start the gateway with --users"
+)
+DAMAGED: Final = "the cluster's users are damaged: run `dwcp disable-auth`, and create them again"
 _log = logging.getLogger(__name__)
 
 
 class AccountStore:
-    """The cluster's current accounts. `run` keeps them up to date until it is cancelled."""
+    """The cluster's current accounts. `run` keeps them up to date until it is cancelled.
 
-    def __init__(self, client: Client, timeout_ms: int, secret: bytes) -> None:
-        self._client = client
-        self._timeout_ms = timeout_ms
-        self._known = asyncio.Event()
-        self.accounts = Accounts()
-        """The latest known accounts."""
+    `secret` signs tokens. `newest` gives the highest revision that the gateway has seen.
+    """
+
+    def __init__(
+        self, client: Client, timeout_ms: int, secret: bytes, newest: Callable[[], int]
+    ) -> None:
+        self._client, self._timeout_ms, self._newest = client, timeout_ms, newest
+        self._accounts = Accounts(revision=0)
+        self._problem = ""
+        """Why only the version of the accounts is known, and whether they are enabled."""
+        self._valid_until_s = -math.inf
+        self._reads_begun = self._last_read = 0
+        self._wanted, self._was_read = asyncio.Event(), asyncio.Event()
         self.tokens = Tokens(self._stored, secret)
 
     @property
     def is_known(self) -> bool:
-        """True once the accounts have been read."""
-        return self._known.is_set()
+        """True if the accounts were read recently enough to decide with them."""
+        return time.monotonic() < self._valid_until_s
+
+    def version(self) -> object | None:
+        """An object that is replaced when the accounts change. None while they aren't known."""
+        return self._accounts if self.is_known else None
+
+    def current(self) -> Accounts:
+        """The accounts by which callers are judged. Raises errors.DWCPError if in doubt."""
+        if not self.is_known:
+            raise errors.TimedOut(UNKNOWN)
+        if self._problem and self._accounts.enabled:
+            raise errors.Refused(errors.PERMISSION_DENIED, self._problem)
+        return self._accounts
 
     async def known(self) -> None:
-        """Wait until the accounts have been read. Raises errors.TimedOut."""
+        """Wait until the accounts are known. Raises errors.TimedOut."""
+        if not self.is_known:
+            await self.refresh()
+
+    async def read(self) -> Accounts:
+        """The newest accounts, with all users and roles. Raises errors.DWCPError."""
+        await self.refresh()
+        return self._complete()
+
+    async def refresh(self) -> None:
+        """Wait for a read that begins after this call. Raises errors.TimedOut."""
+        wanted = self._reads_begun + 1
+        self._wanted.set()
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
-                await self._known.wait()
+                while self._last_read < wanted:
+                    await self._was_read.wait()
         except TimeoutError:
-            raise errors.TimedOut("the cluster's users can't be read") from None
+            raise errors.TimedOut(UNKNOWN) from None
 
     async def run(self) -> None:
         """Follow every change."""
         while True:
+            self._wanted.clear()
+            self._reads_begun += 1
             try:
-                await self._follow()
-            except errors.Compacted:
-                continue
-            except errors.Refused:
-                # the gateway's client may not read the accounts, so this gateway has none
-                self._take(None)
+                await self._poll()
             except errors.DWCPError as error:
                 _log.info("the cluster's users can't be read now: %s", error)
-            await asyncio.sleep(RETRY_S)
+            else:
+                self._last_read = self._reads_begun
+                self._was_read.set()
+                self._was_read.clear()
+            await asyncio.sleep(READ_GAP_S_MIN)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(READ_EVERY_S):
+                    await self._wanted.wait()
 
-    def user_of(self, token: str, common_name: str) -> str:
-        """Identify a caller by its token, or else its certificate. Raises errors.Refused."""
-        if token:
-            return self.tokens.holder(token)
-        if common_name not in self.accounts.users:
+    async def authenticate(self, name: str, password: str, address: str) -> str:
+        """A token that ends with the version of the accounts. Raises errors.Refused."""
+        token = await self.tokens.authenticate(name, password, address)
+        return f"{token}.{self._accounts.revision}"
+
+    def is_behind(self, token: str) -> bool:
+        """True if a token claims to come from a gateway that has newer accounts."""
+        version = token.rpartition(".")[2][:20]
+        return version.isdecimal() and int(version) > self._accounts.revision
+
+    def user_of(self, caller: Caller, *, may_be_expired: bool = False) -> str | None:
+        """The caller's name, or None if authentication is disabled. Raises errors.DWCPError."""
+        accounts = self.current()
+        if not accounts.enabled:
+            return None
+        if caller.token:
+            signed = caller.token.rpartition(".")[0]
+            return self.tokens.holder(signed, may_be_expired=may_be_expired)
+        if caller.common_name not in accounts.users:
             raise errors.Refused(errors.INVALID_ARGUMENT, NO_NAME)
-        return common_name
+        return caller.common_name
 
     async def change(self, change: Change) -> int:
-        """Change the newest accounts, and return the revision. Raises errors.DWCPError."""
+        """Change the newest accounts, and return the store's revision. Raises errors.DWCPError."""
         for _ in range(TRIES):
-            found = await self._client.range(KEY, timeout_ms=self._timeout_ms)
-            before = found.kvs[0] if found.kvs else None
-            self._take(before)
-            after = change(self.accounts)
-            if after is self.accounts:
-                return found.revision
-            unchanged = Compare(KEY, "MOD", mod_revision=before.mod_revision if before else 0)
-            put = PutRequest(KEY, msgspec.json.encode(after))
-            done = await self._client.txn([unchanged], [put], timeout_ms=self._timeout_ms)
-            if done.succeeded:
-                self.accounts = after
-                return done.revision
+            revision = await self._read_through_log()
+            before = self._complete()
+            after = change(before)
+            if after is before:
+                return revision
+            data = msgspec.json.encode(after)
+            asked = AccountsSetRequest(before.revision, after.enabled, data)
+            try:
+                header, done = await self._client.ask(asked, AccountsResponse, self._timeout_ms)
+            except errors.Refused as refused:
+                if refused.code != errors.ABORTED:
+                    raise
+            else:
+                self._take(AccountsResponse(done.version, done.enabled, data))
+                return header.revision
         raise errors.TimedOut("too many concurrent changes of users and roles: try again")
 
+    def _complete(self) -> Accounts:
+        if self._problem:
+            raise errors.Refused(errors.PERMISSION_DENIED, self._problem)
+        return self._accounts
+
     def _stored(self, name: str) -> str:
-        user = self.accounts.users.get(name)
+        user = self._accounts.users.get(name)
         return "" if user is None else user.password
 
-    async def _follow(self) -> None:
-        found = await self._client.range(KEY)
-        self._take(found.kvs[0] if found.kvs else None)
-        async with self._client.watch(KEY, start_revision=found.revision + 1) as watch:
-            async for news in watch:
-                for event in news.events:
-                    self._take(event.kv if event.type == "PUT" else None)
+    def _request(self, *, serializable: bool) -> AccountsGetRequest:
+        return AccountsGetRequest(0 if self._problem else self._accounts.revision, serializable)
 
-    def _take(self, kv: KeyValue | None) -> None:
-        found = Accounts() if kv is None else msgspec.json.decode(kv.value, type=Accounts)
-        if kv is None or found.revision >= self.accounts.revision:  # ignore older versions
-            self.accounts = found
-        self._known.set()
+    async def _poll(self) -> None:
+        seen = self._newest()
+        answer: asyncio.Future[Answered] = asyncio.Future()
+        # unlike `ask`, this starts no trace
+        self._client.submit((self._request(serializable=True),), answer, self._timeout_ms)
+        answered = await answer
+        (found,) = answered.results
+        # A liar and a member that is cut off could confirm old accounts forever.
+        is_recent = answered.revision >= seen
+        if not (is_recent and isinstance(found, AccountsResponse) and self._take(found)):
+            await self._read_through_log()
+
+    async def _read_through_log(self) -> int:
+        asked = self._request(serializable=False)
+        header, found = await self._client.ask(asked, AccountsResponse, self._timeout_ms)
+        self._take(found)
+        return header.revision
+
+    def _take(self, found: AccountsResponse) -> bool:
+        """Use an answer. Returns False if it is older than what we have."""
+        if found.version < self._accounts.revision:
+            return False
+        if found.version > self._accounts.revision or self._problem:
+            accounts, self._problem = _decode(found)
+            self._accounts = msgspec.structs.replace(
+                accounts, enabled=found.enabled, revision=found.version
+            )
+        self._valid_until_s = time.monotonic() + VALID_S
+        return True
+
+
+def _decode(found: AccountsResponse) -> tuple[Accounts, str]:
+    """The users and roles of an answer, or why there are none."""
+    if found.data is None:
+        return Accounts(), NO_ADMIN
+    try:
+        return msgspec.json.decode(found.data, type=Accounts), ""
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        return Accounts(), DAMAGED if found.enabled else ""  # a new cluster has no data
+
+
+async def disable_authentication(client: Client) -> None:
+    """Disable authentication as an administrator of the cluster. Raises errors.DWCPError."""
+    _, found = await client.ask(AccountsGetRequest(), AccountsResponse)
+    disabled = AccountsSetRequest(found.version, enabled=False, data=found.data or b"")
+    await client.ask(disabled, AccountsResponse)
 
 
 @asynccontextmanager
 async def open_accounts(
-    client: Client, timeout_ms: int, secret: bytes
+    client: Client, timeout_ms: int, secret: bytes, newest: Callable[[], int]
 ) -> AsyncIterator[AccountStore]:
-    """Watch the cluster's accounts until the block ends. `secret` signs tokens."""
-    store = AccountStore(client, timeout_ms, secret)
+    """Follow the cluster's accounts until the block ends. See AccountStore."""
+    store = AccountStore(client, timeout_ms, secret, newest)
     following = asyncio.create_task(store.run())
     try:
         yield store
@@ -135,38 +227,3 @@ async def open_accounts(
         following.cancel()
         await asyncio.wait([following])
         store.tokens.close()
-
-
-# --- what etcd's clients see -----------------------------------------------------------------
-
-
-def visible(operation: Operation) -> Operation:
-    """The operation without the hidden keys. Raises errors.Refused when it names one of them."""
-    if type(operation) is PutRequest:
-        visible_end(operation.key, b"")
-    elif isinstance(operation, _INTERVALS):
-        return _clipped(operation)
-    elif type(operation) is TxnRequest:
-        compare = tuple(map(_clipped, operation.compare))
-        return TxnRequest(compare, _visible(operation.success), _visible(operation.failure))
-    return operation
-
-
-def _clipped(interval: _Interval) -> _Interval:
-    range_end = visible_end(interval.key, interval.range_end)
-    if range_end == interval.range_end:
-        return interval
-    return msgspec.structs.replace(interval, range_end=range_end)
-
-
-def _visible(operations: tuple[TxnOperation, ...]) -> tuple[TxnOperation, ...]:
-    return tuple(map(visible, operations))  # type: ignore[arg-type]
-
-
-def visible_end(key: bytes, range_end: bytes) -> bytes:
-    """Where an interval ends for etcd's clients. Raises errors.Refused for a hidden key."""
-    if not range_end:
-        if key >= HIDDEN:
-            raise errors.Refused(errors.PERMISSION_DENIED, RESERVED)
-        return range_end
-    return HIDDEN if range_end == b"\0" or range_end > HIDDEN else range_end

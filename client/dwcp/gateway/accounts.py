@@ -14,16 +14,33 @@ from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.wire.operations import (
+    AlarmRequest,
     DeleteRangeRequest,
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseLeasesRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
     Operation,
     PutRequest,
     RangeRequest,
+    StatusRequest,
     TxnRequest,
 )
 
 ROOT: Final = "root"
 END: Final = b"\0"
 """The range end that means all keys from the start key on."""
+_ON_KEYS: Final = (RangeRequest, PutRequest, DeleteRangeRequest, TxnRequest)
+_WITHOUT_KEYS: Final = (
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    LeaseLeasesRequest,
+    StatusRequest,
+)
+"""All users may send these. The keys of a lease are checked separately (rights.py)."""
 
 
 class Permission(Struct, frozen=True):
@@ -151,15 +168,23 @@ class Accounts(Struct, frozen=True):
         return name in self.users and ROOT in self.users[name].roles
 
     def check(self, name: str, operation: Operation) -> None:
-        """Refuse a key operation for which the user has no permission."""
-        if self.is_root(name):
-            return
-        roles = self.users[name].roles if name in self.users else ()
-        held = [one for role in roles for one in self.roles.get(role, ())]
-        for key, range_end, write in _touched(operation):
-            those = (one for one in held if (one.write if write else one.read))
-            if not _covered(key, range_end, those):
-                refuse("permission denied", errors.PERMISSION_DENIED)
+        """Refuse an operation for which the user has no permission."""
+        if not self.allows(name, operation):
+            refuse("permission denied", errors.PERMISSION_DENIED)
+
+    def allows(self, name: str, operation: Operation) -> bool:
+        """True if the user may send an operation. One without a rule is only for root."""
+        if name not in self.users:
+            return False
+        if self.is_root(name) or isinstance(operation, _WITHOUT_KEYS):
+            return True
+        if not isinstance(operation, _ON_KEYS):
+            return isinstance(operation, AlarmRequest) and operation.action == "GET"
+        held = [one for role in self.users[name].roles for one in self.roles.get(role, ())]
+        return all(
+            _covered(key, range_end, (one for one in held if (one.write if write else one.read)))
+            for key, range_end, write in _touched(operation)
+        )
 
     # --- inside ----------------------------------------------------------------------------------
 
@@ -207,12 +232,12 @@ def _touched(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
 
 def _covered(key: bytes, range_end: bytes, permissions: Iterable[Permission]) -> bool:
     """True if the permissions together cover a key or a whole interval."""
-    reached = key
+    key = reached = key or b"\0"  # a watch on the empty key begins at the first key
     for one in sorted(permissions, key=lambda one: one.key):
         end = one.range_end or one.key + b"\0"
         if one.key > reached:
             return False
-        if end == END:
+        if one.range_end == END:
             return True
         reached = max(reached, end)
         if range_end != END and reached >= (range_end or key + b"\0"):

@@ -11,12 +11,12 @@ from typing import Final
 from dwcp import errors
 from dwcp.gateway import file_users
 from dwcp.gateway.account_store import AccountStore
-from dwcp.gateway.accounts import ROOT, Accounts, Permission, refuse
+from dwcp.gateway.accounts import END, ROOT, Accounts, Change, Permission, refuse
 from dwcp.gateway.backend import Backend, Unsupported
 from dwcp.gateway.messages import named
-from dwcp.gateway.passwords import check_hash
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.auth_pb2 import Permission as PermissionMessage
+from dwcp.gateway.rights import deny
 
 EVERYTHING: Final = PermissionMessage(
     permType=PermissionMessage.READWRITE, key=b"", range_end=b"\0"
@@ -32,19 +32,25 @@ def _store(backend: Backend) -> AccountStore:
     return backend.accounts
 
 
-def _accounts(backend: Backend) -> Accounts:
-    return _store(backend).accounts
+async def _change(backend: Backend, change: Change) -> int:
+    """Change the newest accounts, if the caller is root in these too."""
+
+    def checked(newest: Accounts) -> Accounts:
+        user = backend.rights.user()
+        return change(newest) if user is None or newest.is_root(user) else deny()
+
+    return await _store(backend).change(checked)
 
 
 async def enable(backend: Backend, _m: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
     """Auth.AuthEnable."""
-    revision = await _store(backend).change(Accounts.enable)
+    revision = await _change(backend, Accounts.enable)
     return pb.AuthEnableResponse(header=backend.header(revision))
 
 
 async def disable(backend: Backend, _m: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
     """Auth.AuthDisable."""
-    revision = await _store(backend).change(Accounts.disable)
+    revision = await _change(backend, Accounts.disable)
     return pb.AuthDisableResponse(header=backend.header(revision))
 
 
@@ -55,18 +61,22 @@ async def status(backend: Backend, _m: pb.AuthStatusRequest) -> pb.AuthStatusRes
         return pb.AuthStatusResponse(
             header=header, enabled=backend.logins is not None, authRevision=1
         )
-    found = backend.accounts.accounts
+    await backend.accounts.refresh()
+    found = backend.accounts.current()
     return pb.AuthStatusResponse(header=header, enabled=found.enabled, authRevision=found.revision)
 
 
 async def authenticate(backend: Backend, m: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Auth.Authenticate: a token for a name and its password."""
+    address = backend.rights.caller.address
     if backend.logins is not None:
-        token = await backend.logins.tokens.authenticate(m.name, m.password)
-    elif backend.accounts is None or not backend.accounts.accounts.enabled:
-        refuse("authentication is not enabled")
+        token = await backend.logins.tokens.authenticate(m.name, m.password, address)
     else:
-        token = await backend.accounts.tokens.authenticate(m.name, m.password)
+        if backend.accounts is not None:
+            await backend.accounts.refresh()  # the user may be a moment old
+        if backend.accounts is None or not backend.accounts.current().enabled:
+            refuse("authentication is not enabled")
+        token = await backend.accounts.authenticate(m.name, m.password, address)
     return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
 
 
@@ -77,17 +87,17 @@ async def user_add(backend: Backend, m: pb.AuthUserAddRequest) -> pb.AuthUserAdd
     """Auth.UserAdd."""
     store = _store(backend)
     password = "" if m.options.no_password else await _password(store, m.password, m.hashedPassword)
-    revision = await store.change(lambda now: now.add_user(m.name, password))
+    revision = await _change(backend, lambda now: now.add_user(m.name, password))
     return pb.AuthUserAddResponse(header=backend.header(revision))
 
 
 async def user_get(backend: Backend, m: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Auth.UserGet."""
+    if backend.rights.user() != m.name and not await backend.rights.is_root():
+        deny()
     if backend.logins is not None:
         return await file_users.user(backend, m)
-    found = _accounts(backend)
-    if backend.user not in (None, m.name) and not found.is_root(backend.user or ""):
-        refuse("permission denied", errors.PERMISSION_DENIED)
+    found = await _store(backend).read()
     return pb.AuthUserGetResponse(
         header=backend.header(backend.newest), roles=found.user(m.name).roles
     )
@@ -97,13 +107,13 @@ async def user_list(backend: Backend, m: pb.AuthUserListRequest) -> pb.AuthUserL
     """Auth.UserList."""
     if backend.logins is not None:
         return await file_users.users(backend, m)
-    names = sorted(_accounts(backend).users)
+    names = sorted((await _store(backend).read()).users)
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
 
 async def user_delete(backend: Backend, m: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
     """Auth.UserDelete."""
-    revision = await _store(backend).change(lambda now: now.delete_user(m.name))
+    revision = await _change(backend, lambda now: now.delete_user(m.name))
     return pb.AuthUserDeleteResponse(header=backend.header(revision))
 
 
@@ -113,7 +123,7 @@ async def user_password(
     """Auth.UserChangePassword."""
     store = _store(backend)
     password = await _password(store, m.password, m.hashedPassword)
-    revision = await store.change(lambda now: now.change_password(m.name, password))
+    revision = await _change(backend, lambda now: now.change_password(m.name, password))
     return pb.AuthUserChangePasswordResponse(header=backend.header(revision))
 
 
@@ -121,7 +131,7 @@ async def user_grant(
     backend: Backend, m: pb.AuthUserGrantRoleRequest
 ) -> pb.AuthUserGrantRoleResponse:
     """Auth.UserGrantRole."""
-    revision = await _store(backend).change(lambda now: now.grant_role(m.user, m.role))
+    revision = await _change(backend, lambda now: now.grant_role(m.user, m.role))
     return pb.AuthUserGrantRoleResponse(header=backend.header(revision))
 
 
@@ -129,19 +139,15 @@ async def user_revoke(
     backend: Backend, m: pb.AuthUserRevokeRoleRequest
 ) -> pb.AuthUserRevokeRoleResponse:
     """Auth.UserRevokeRole."""
-    revision = await _store(backend).change(lambda now: now.revoke_role(m.name, m.role))
+    revision = await _change(backend, lambda now: now.revoke_role(m.name, m.role))
     return pb.AuthUserRevokeRoleResponse(header=backend.header(revision))
 
 
 async def _password(store: AccountStore, password: str, hashed: str) -> str:
     """The hash to store. Some etcd clients send a bcrypt hash instead of the password."""
-    if not hashed:
-        return await store.tokens.hash(password)
-    try:
-        check_hash(hashed)
-    except ValueError:
-        raise Unsupported("hashed passwords aren't supported: send the password") from None
-    return hashed
+    if hashed:
+        raise Unsupported("hashed passwords aren't supported: send the password")
+    return await store.tokens.hash(password)
 
 
 # --- roles -----------------------------------------------------------------------------------
@@ -149,18 +155,17 @@ async def _password(store: AccountStore, password: str, hashed: str) -> str:
 
 async def role_add(backend: Backend, m: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
     """Auth.RoleAdd."""
-    revision = await _store(backend).change(lambda now: now.add_role(m.name))
+    revision = await _change(backend, lambda now: now.add_role(m.name))
     return pb.AuthRoleAddResponse(header=backend.header(revision))
 
 
 async def role_get(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Auth.RoleGet."""
+    if not await backend.rights.is_root() and m.role not in _own_roles(backend):
+        deny()
     if backend.logins is not None:
         return await file_users.role(backend, m)
-    found = _accounts(backend)
-    user = found.users.get(backend.user or "")
-    if user is not None and not found.is_root(backend.user or "") and m.role not in user.roles:
-        refuse("permission denied", errors.PERMISSION_DENIED)
+    found = await _store(backend).read()
     permissions = [EVERYTHING] if m.role == ROOT else map(_message, found.role(m.role))
     return pb.AuthRoleGetResponse(header=backend.header(backend.newest), perm=permissions)
 
@@ -169,14 +174,13 @@ async def role_list(backend: Backend, m: pb.AuthRoleListRequest) -> pb.AuthRoleL
     """Auth.RoleList."""
     if backend.logins is not None:
         return await file_users.roles(backend, m)
-    return pb.AuthRoleListResponse(
-        header=backend.header(backend.newest), roles=sorted(_accounts(backend).roles)
-    )
+    names = sorted((await _store(backend).read()).roles)
+    return pb.AuthRoleListResponse(header=backend.header(backend.newest), roles=names)
 
 
 async def role_delete(backend: Backend, m: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
     """Auth.RoleDelete."""
-    revision = await _store(backend).change(lambda now: now.delete_role(m.role))
+    revision = await _change(backend, lambda now: now.delete_role(m.role))
     return pb.AuthRoleDeleteResponse(header=backend.header(revision))
 
 
@@ -184,10 +188,12 @@ async def role_grant(
     backend: Backend, m: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     """Auth.RoleGrantPermission."""
-    if backend.logins is not None:
-        return await file_users.grant(backend, m)
     if not m.HasField("perm"):
         refuse("permission not given", errors.INVALID_ARGUMENT)
+    if not m.perm.key or (m.perm.range_end not in (b"", END) and m.perm.range_end <= m.perm.key):
+        refuse("invalid auth management", errors.INVALID_ARGUMENT)
+    if backend.logins is not None:
+        return await file_users.grant(backend, m)
     kind = m.perm.permType
     permission = Permission(
         m.perm.key,
@@ -195,7 +201,7 @@ async def role_grant(
         named(_READS, kind, "permType"),
         named(_WRITES, kind, "permType"),
     )
-    revision = await _store(backend).change(lambda now: now.grant(m.name, permission))
+    revision = await _change(backend, lambda now: now.grant(m.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 
 
@@ -205,8 +211,16 @@ async def role_revoke(
     """Auth.RoleRevokePermission."""
     if backend.logins is not None:
         return await file_users.revoke(backend, m)
-    revision = await _store(backend).change(lambda now: now.revoke(m.role, m.key, m.range_end))
+    revision = await _change(backend, lambda now: now.revoke(m.role, m.key, m.range_end))
     return pb.AuthRoleRevokePermissionResponse(header=backend.header(revision))
+
+
+def _own_roles(backend: Backend) -> tuple[str, ...]:
+    """The roles of a caller who is not root. The role of a user from a file is its client."""
+    name = backend.rights.user() or ""
+    if backend.logins is not None:
+        return (backend.logins.users()[name].client,)
+    return _store(backend).current().user(name).roles
 
 
 def _message(one: Permission) -> PermissionMessage:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import hashlib
 from copy import copy
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.gateway.account_store import AccountStore, visible, visible_end
+from dwcp.gateway.account_store import AccountStore
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.logins import Logins
 from dwcp.gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp.gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
+from dwcp.gateway.rights import Rights, WatchRights
 from dwcp.outcomes import Answered
 from dwcp.results import Header
 from dwcp.watch import News, Watch
@@ -36,12 +38,22 @@ class Unsupported(Exception):  # noqa: N818 it says what happened
     """The gateway does not support this call. The message says what to use instead."""
 
 
+@dataclass(slots=True)
+class _Shared:
+    """What the backends of all callers of one client have in common."""
+
+    address: str = ""
+    newest: int = 1
+    last_news: tuple[News, WatchResponse] | None = None
+
+
 class Backend:
     """Sends the requests of the gateway's users to the cluster, as one of its clients.
 
     - `timeout_ms`: how long one answer may take
     - `logins`: the users from the gateway's file, or None if there is no such file
-    - `address`: the URL under which clients reach the gateway, or "" if it isn't known
+
+    A new backend is for the program itself. Callers get theirs from `Backends.choose`.
     """
 
     def __init__(self, client: Client, timeout_ms: int, logins: Logins | None = None) -> None:
@@ -51,15 +63,37 @@ class Backend:
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None
         """Users that were created through etcd's API, or None if a file defines the users."""
-        self.user: str | None = None
-        """The authenticated user, or None if authentication is disabled."""
-        self.address = ""
-        self.newest = 1
-        """The highest revision of any answer so far."""
+        self.rights = Rights()
+        self._shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1
-        self.last_news: tuple[News, WatchResponse] | None = None
+
+    @property
+    def address(self) -> str:
+        """The URL under which clients reach the gateway, or "" if it isn't known."""
+        return self._shared.address
+
+    @address.setter
+    def address(self, address: str) -> None:
+        self._shared.address = address
+
+    @property
+    def newest(self) -> int:
+        """The highest revision of any answer so far."""
+        return self._shared.newest
+
+    @newest.setter
+    def newest(self, revision: int) -> None:
+        self._shared.newest = revision
+
+    @property
+    def last_news(self) -> tuple[News, WatchResponse] | None:
         """The latest news of any watch, and its response. Watches of equal keys share both."""
+        return self._shared.last_news
+
+    @last_news.setter
+    def last_news(self, last: tuple[News, WatchResponse] | None) -> None:
+        self._shared.last_news = last
 
     @property
     def member_id(self) -> int:
@@ -68,27 +102,23 @@ class Backend:
 
     async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
         """Execute one operation. Raises errors.DWCPError."""
-        operation = visible(operation)
-        self.check(operation)
+        if not self.rights.permits_now(operation):
+            await self.rights.permit(operation)
         header, result = await self.client.ask(operation, kind, self.timeout_ms)
         self.newest = max(self.newest, header.revision)
-        return header, result
+        return header, await self.rights.visible(result)
 
     def watch(self, key: bytes, range_end: bytes = b"", **how: Any) -> Watch:
-        """Like Client.watch, but checks the user's permissions. Raises errors.Refused."""
-        range_end = visible_end(key, range_end)
-        self.check(RangeRequest(key, range_end))
-        return self.client.watch(key, range_end, **how)
+        """Like Client.watch, for as long as the caller may read the keys. Raises DWCPError."""
+        guard = WatchRights(self.rights, RangeRequest(key, range_end))
+        watch = self.client.watch(key, range_end, **how)
+        watch.guard = guard
+        return watch
 
-    def check(self, operation: Operation) -> None:
-        """Raise errors.Refused if the user lacks the permission for an operation."""
-        if self.user is not None and self.accounts is not None:
-            self.accounts.accounts.check(self.user, operation)
-
-    def acting_as(self, user: str) -> Backend:
-        """Return a backend that acts as this user."""
+    def limited_to(self, rights: Rights) -> Backend:
+        """Return a backend for a caller with these rights."""
         found = copy(self)
-        found.user = user
+        found.rights = rights
         return found
 
     def header(self, revision: int) -> ResponseHeader:

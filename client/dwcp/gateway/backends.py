@@ -6,71 +6,28 @@ client a caller acts as. Without a file of users, all callers act as the gateway
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
-
-from msgspec import Struct
 
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.directory import CLIENT_KEY_FILE
 from dwcp.gateway.account_store import open_accounts
-from dwcp.gateway.accounts import refuse
 from dwcp.gateway.backend import Backend
 from dwcp.gateway.logins import Logins
+from dwcp.gateway.rights import AccountRights, FileRights, Need, need_of
+from dwcp.gateway.tokens import Caller
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.signing import ZERO_HASH, Scope, digest
 
 _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"
 """The folder of a data directory with the keys of further clients, NAME.key."""
-_FOR_ROOT: Final = frozenset(
-    (
-        "Auth.AuthEnable",
-        "Auth.AuthDisable",
-        "Auth.UserAdd",
-        "Auth.UserList",
-        "Auth.UserDelete",
-        "Auth.UserChangePassword",
-        "Auth.UserGrantRole",
-        "Auth.UserRevokeRole",
-        "Auth.RoleAdd",
-        "Auth.RoleList",
-        "Auth.RoleDelete",
-        "Auth.RoleGrantPermission",
-        "Auth.RoleRevokePermission",
-        "Maintenance.Defragment",
-        "Maintenance.Snapshot",
-        "Maintenance.Hash",
-        "Maintenance.HashKV",
-        "Maintenance.MoveLeader",
-        "Maintenance.Status",
-        "Auth.AuthStatus",
-        "Cluster.MemberAdd",
-        "Cluster.MemberRemove",
-        "Cluster.MemberUpdate",
-        "Cluster.MemberPromote",
-    )
-)
-"""Methods that only an administrator may call, as in etcd."""
-
-
-class Caller(Struct, frozen=True):
-    """A caller's credentials: its token and its certificate's common name. Empty if missing."""
-
-    token: str = ""
-    common_name: str = ""
-
-
-def common_name_of(transport: asyncio.BaseTransport | None) -> str:
-    """The common name of the caller's certificate, or "" if it has none."""
-    shown = None if transport is None else transport.get_extra_info("peercert")
-    fields = (field for part in (shown or {}).get("subject", ()) for field in part)
-    return next((value for key, value in fields if key == "commonName"), "")
+CALLERS_REMEMBERED_MAX: Final = 1024
 
 
 class Backends:
@@ -82,32 +39,49 @@ class Backends:
     def __init__(self, own: Backend, others: Mapping[str, Backend] | None = None) -> None:
         self.own = own
         self._others = others or {}
+        self._backend_of = lru_cache(CALLERS_REMEMBERED_MAX)(self._new_backend)
 
     async def choose(self, method: str, caller: Caller) -> Backend:
-        """The backend for a call of this method (Service.Method). Raises errors.Refused."""
+        """The backend for a call of this method (Service.Method). Raises errors.DWCPError."""
         if (backend := self.choose_now(method, caller)) is not None:
             return backend
-        assert self.own.accounts is not None, "only a gateway with accounts has to wait"
-        await self.own.accounts.known()
-        return await self.choose(method, caller)
+        if self.own.accounts is not None and self._has_to_wait(caller):
+            await self.own.accounts.refresh()
+        backend = self._identify(caller)
+        await backend.rights.permit_method(method)
+        return backend
 
     def choose_now(self, method: str, caller: Caller) -> Backend | None:
-        """Like `choose`, but returns None while the cluster's users have not been read."""
-        logins, store = self.own.logins, self.own.accounts
-        if method == "Auth.Authenticate":
-            return self.own
-        if logins is not None:
-            if method == "Auth.AuthStatus":
-                return self.own
-            return self._others[logins.client_of(caller.token, caller.common_name)]
-        if store is not None and not store.is_known:
+        """Like `choose`, but returns None instead of waiting."""
+        need = need_of(method)
+        if need is Need.ANYONE:
+            return self._backend_of(Caller(address=caller.address), "")
+        if self._has_to_wait(caller):
             return None
-        if store is None or not store.accounts.enabled:
-            return self.own
-        user = store.user_of(caller.token, caller.common_name)
-        if method in _FOR_ROOT and not store.accounts.is_root(user):
-            refuse("permission denied", errors.PERMISSION_DENIED)
-        return self.own.acting_as(user)
+        backend = self._identify(caller)
+        return backend if need is Need.USER else None
+
+    def _has_to_wait(self, caller: Caller) -> bool:
+        store = self.own.accounts
+        if store is None:
+            return False
+        return not store.is_known or (caller.token != "" and store.is_behind(caller.token))
+
+    def _identify(self, caller: Caller) -> Backend:
+        if self.own.logins is not None:
+            return self._backend_of(caller, self.own.logins.user_of(caller).client)
+        if self.own.accounts is not None:
+            self.own.accounts.user_of(caller)
+        return self._backend_of(caller, "")
+
+    def _new_backend(self, caller: Caller, client: str) -> Backend:
+        base = self._others.get(client, self.own)
+        if base.logins is not None:
+            rights = FileRights(caller, base.logins, client, base.client, base.timeout_ms)
+            return base.limited_to(rights)
+        if base.accounts is None:
+            return base
+        return base.limited_to(AccountRights(caller, base.accounts, base.client, base.timeout_ms))
 
     def set_address(self, address: str) -> None:
         """Set the URL at which clients reach the gateway."""
@@ -127,7 +101,7 @@ async def open_backends(
     if users is None:
         backend = Backend(own, timeout_ms)
         backend.accounts = await stack.enter_async_context(
-            open_accounts(own, timeout_ms, token_secret(own, signer))
+            open_accounts(own, timeout_ms, token_secret(own, signer), lambda: backend.newest)
         )
         return Backends(backend)
     (name,) = (one.name for one in own.record.clients if one.key == signer.public_key)

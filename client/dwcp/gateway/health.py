@@ -9,6 +9,7 @@ The probes have their own plain HTTP port, because a kubelet has no client certi
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from prometheus_client import generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp import errors
+from dwcp.gateway.account_store import UNKNOWN
 from dwcp.gateway.backend import Backend
 from dwcp.gateway.metrics import GatewayMetrics
 
@@ -29,6 +31,13 @@ async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
     A linearizable read would not do: members that cannot write may still answer it. A refusal
     counts as success, because the gateway's client may lack the permission.
     """
+    try:
+        if (store := backend.accounts) is not None:
+            async with asyncio.timeout(HEALTH_TIMEOUT_MS / 1000):
+                await store.known()
+            store.current()
+    except (errors.DWCPError, TimeoutError) as error:  # then no caller gets an answer
+        return str(error) or UNKNOWN
     try:
         if serializable:
             await backend.client.range(

@@ -14,7 +14,6 @@ from dwcp.gateway.ranges import read_range
 from dwcp.wire.operations import (
     CompactionRequest,
     CompactionResponse,
-    DeleteRangeRequest,
     DeleteRangeResponse,
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -27,7 +26,6 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
     PutResponse,
-    RangeRequest,
     TxnResponse,
 )
 
@@ -40,7 +38,6 @@ async def get(backend: Backend, m: pb.RangeRequest) -> pb.RangeResponse:
 
 async def put(backend: Backend, m: pb.PutRequest) -> pb.PutResponse:
     """KV.Put."""
-    await _check_lease(backend, m.lease)
     header, result = await backend.ask(messages.put_of(m), PutResponse)
     return messages.put_response(result, backend.header(header.revision))
 
@@ -73,7 +70,6 @@ async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
 
 async def revoke(backend: Backend, m: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
     """Lease.LeaseRevoke."""
-    await _check_lease(backend, m.ID)
     header, _ = await backend.ask(LeaseRevokeRequest(m.ID), LeaseRevokeResponse)
     return pb.LeaseRevokeResponse(header=backend.header(header.revision))
 
@@ -98,11 +94,9 @@ async def _renew(backend: Backend, lease: int) -> pb.LeaseKeepAliveResponse:
 async def time_to_live(
     backend: Backend, m: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
-    """Lease.LeaseTimeToLive: the user must be allowed to read the keys that it lists."""
+    """Lease.LeaseTimeToLive."""
     asked = LeaseTimeToLiveRequest(m.ID, m.keys)
     header, result = await backend.ask(asked, LeaseTimeToLiveResponse)
-    for key in result.keys:
-        backend.check(RangeRequest(key))
     return pb.LeaseTimeToLiveResponse(
         header=backend.header(header.revision),
         ID=result.id,
@@ -119,14 +113,3 @@ async def leases(backend: Backend, _m: pb.LeaseLeasesRequest) -> pb.LeaseLeasesR
         header=backend.header(header.revision),
         leases=[pb.LeaseStatus(ID=lease) for lease in result.leases],
     )
-
-
-async def _check_lease(backend: Backend, lease: int) -> None:
-    """Refuse a lease that has keys which the user may not write."""
-    if not lease or backend.user is None or backend.accounts is None:
-        return
-    if not backend.accounts.accounts.is_root(backend.user):
-        asked = LeaseTimeToLiveRequest(lease, keys=True)
-        _, found = await backend.ask(asked, LeaseTimeToLiveResponse)
-        for key in found.keys:
-            backend.check(DeleteRangeRequest(key))

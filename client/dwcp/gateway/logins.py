@@ -20,7 +20,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.gateway.passwords import NoHashError, check_hash
-from dwcp.gateway.tokens import NO_NAME, Tokens
+from dwcp.gateway.tokens import NO_NAME, Caller, Tokens
 
 ANYBODY: Final = "*"
 
@@ -105,15 +105,16 @@ class Logins:
             _log.error("%s cannot be used, keeping the previous users: %s", self._file, error)
         return self._users
 
-    def client_of(self, token: str, common_name: str) -> str:
-        """The caller's client, by its token or else its certificate. Raises errors.Refused."""
+    def user_of(self, caller: Caller, *, may_be_expired: bool = False) -> User:
+        """Identify a caller by its token, or else its certificate. Raises errors.Refused."""
+        if caller.token:
+            name = self.tokens.holder(caller.token, may_be_expired=may_be_expired)
+            return self._users[name]
         users = self.users()
-        if token:
-            return users[self.tokens.holder(token)].client
-        user = users.get(common_name) or users.get(ANYBODY)
+        user = users.get(caller.common_name) or users.get(ANYBODY)
         if user is None:
             raise errors.Refused(errors.INVALID_ARGUMENT, NO_NAME)
-        return user.client
+        return user
 
     def _file_version(self) -> tuple[int, int, int]:
         found = self._file.stat()

@@ -21,7 +21,6 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from dwcp import errors
-from dwcp.gateway.account_store import visible
 from dwcp.gateway.backend import (
     INTERNAL,
     REQUEST_BYTES_MAX,
@@ -30,15 +29,16 @@ from dwcp.gateway.backend import (
     check_size,
     code_of,
 )
-from dwcp.gateway.backends import Backends, Caller, common_name_of
+from dwcp.gateway.backends import Backends
 from dwcp.gateway.http2 import Connection, Stream, header_block
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.messages import range_response
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.ranges import read_large_range
 from dwcp.gateway.services import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
+from dwcp.gateway.tokens import Caller, caller_of
 from dwcp.outcomes import Answered
-from dwcp.wire.operations import Failure, Operation, PutRequest, RangeRequest
+from dwcp.wire.operations import Failure, Operation, RangeRequest
 
 SHUTDOWN_S: Final = 2.0
 _PREFIX: Final = struct.Struct(">BL")
@@ -117,11 +117,9 @@ class RpcServer:
         backend = self._backends.choose_now(method.name, _caller(stream))
         if backend is None:
             return False
-        operation = visible(direct.operation_of(_only_request(stream, method)))
-        if backend.user is not None:
-            if type(operation) is PutRequest and operation.lease:
-                return False  # the user's right to the lease's other keys must be checked
-            backend.check(operation)
+        operation = direct.operation_of(_only_request(stream, method))
+        if not backend.rights.permits_now(operation):
+            return False
         _DirectCall(self._metrics, stream, method, direct, backend, operation, began_s).submit()
         return True
 
@@ -253,7 +251,7 @@ class _RpcConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._living.add(self)
-        self.without_token = Caller("", common_name_of(transport))
+        self.without_token = caller_of("", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -310,7 +308,8 @@ def _caller(stream: Stream) -> Caller:
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
     if not token:
         return stream.connection.without_token
-    return Caller(token.decode("utf-8", "replace"), stream.connection.without_token.common_name)
+    peer = stream.connection.without_token
+    return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address)
 
 
 def decode(method: Method, data: bytes) -> Message:

@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 from dwcp import errors
 from dwcp.console.server import PREFIX, Console
 from dwcp.gateway.backend import ETCD_VERSION, TOO_LARGE, UNIMPLEMENTED, check_size, code_of
-from dwcp.gateway.backends import Backends, Caller, common_name_of
+from dwcp.gateway.backends import Backends
 from dwcp.gateway.health import show_metrics, why_unhealthy
 from dwcp.gateway.json_mapping import (
     Json,
@@ -37,6 +37,7 @@ from dwcp.gateway.json_mapping import (
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.openapi import document
 from dwcp.gateway.services import METHODS, PATHS, STREAMS, UNARY
+from dwcp.gateway.tokens import Caller, caller_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
@@ -198,7 +199,7 @@ async def _guarded(request: web.Request, handler: Handler) -> web.StreamResponse
 
 def _caller(request: web.Request) -> Caller:
     """The caller's credentials. As in etcd, the Authorization header holds the bare token."""
-    return Caller(request.headers.get("Authorization", ""), common_name_of(request.transport))
+    return caller_of(request.headers.get("Authorization", ""), request.transport)
 
 
 def _from_elsewhere(request: web.Request) -> bool:

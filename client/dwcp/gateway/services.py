@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from functools import wraps
 from typing import Any, Final
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
@@ -15,6 +16,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from dwcp.gateway import auth, keys, locks, maintenance, messages, watches
+from dwcp.gateway.backend import Backend
 from dwcp.gateway.proto import election_pb2, lock_pb2, rpc_pb2
 from dwcp.wire.operations import (
     DeleteRangeResponse,
@@ -34,7 +36,7 @@ FILES: Final[tuple[FileDescriptor, ...]] = (
     lock_pb2.DESCRIPTOR,
     election_pb2.DESCRIPTOR,
 )
-UNARY: Final[dict[str, tuple[Unary, str]]] = {
+_UNARY: Final[dict[str, tuple[Unary, str]]] = {
     "KV.Range": (keys.get, "kv/range"),
     "KV.Put": (keys.put, "kv/put"),
     "KV.DeleteRange": (keys.delete, "kv/deleterange"),
@@ -81,6 +83,20 @@ UNARY: Final[dict[str, tuple[Unary, str]]] = {
     "Election.Resign": (locks.resign, "election/resign"),
 }
 """The function, and the paths under /v3/."""
+
+
+def _checked(name: str, answer: Unary) -> Unary:
+    """Check the caller's rights again: they may have changed while the request was arriving."""
+
+    @wraps(answer)
+    async def checked(backend: Backend, request: Message) -> Message:
+        await backend.rights.permit_method(name)
+        return await answer(backend, request)
+
+    return checked
+
+
+UNARY: Final = {name: (_checked(name, one), paths) for name, (one, paths) in _UNARY.items()}
 STREAMS: Final[dict[str, tuple[Stream, str]]] = {
     "Watch.Watch": (watches.watch, "watch"),
     "Lease.LeaseKeepAlive": (keys.keep_alive, "lease/keepalive"),

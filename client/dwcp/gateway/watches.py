@@ -18,6 +18,7 @@ from dwcp.gateway.backend import Backend
 from dwcp.gateway.batches import batches
 from dwcp.gateway.messages import event_messages, named
 from dwcp.gateway.proto import rpc_pb2 as pb
+from dwcp.gateway.tokens import NO_NAME
 from dwcp.watch import News, Watch
 from dwcp.wire.operations import StatusRequest, StatusResponse
 
@@ -162,7 +163,7 @@ class _Stream:
             )
             revision, compacted = await self._read_history()
         except errors.Refused as refused:
-            empty = refused.code == errors.INVALID_ARGUMENT
+            empty = refused.code == errors.INVALID_ARGUMENT and str(refused) != NO_NAME
             return await self._refuse(EMPTY_RANGE if empty else str(refused))
         number = request.watch_id or self._free_number()
         header = self._backend.header(revision)

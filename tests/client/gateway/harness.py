@@ -59,7 +59,7 @@ async def serving(
     async with AsyncExitStack() as stack:
         if accounts:
             backend.accounts = await stack.enter_async_context(
-                open_accounts(client, TIMEOUT_MS, b"secret")
+                open_accounts(client, TIMEOUT_MS, b"secret", lambda: backend.newest)
             )
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
         backend.address = f"http://127.0.0.1:{port}"

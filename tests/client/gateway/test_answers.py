@@ -359,7 +359,7 @@ class Guarded:
             self._tokens[user] = (await self._post("", "auth/authenticate", known))["token"]
         found = await self._post(self._tokens.get(user, ""), path, body)
         found.pop("authRevision", None)
-        return without_revisions(found)  # in DWCP, changing users increments the revision
+        return without_revisions(found)
 
     async def _post(self, token: str, path: str, body: Json) -> Json:
         headers = {"Authorization": token} if token else {}

@@ -11,7 +11,6 @@ from prometheus_client import generate_latest
 
 from client.gateway.harness import Running, running
 from dwcp.gateway import rpc
-from dwcp.gateway.account_store import HIDDEN
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.services import METHODS
 from replica.wait import in_loop, until
@@ -33,7 +32,6 @@ CALLS = [
     ("KV.Txn", pb.TxnRequest(compare=[NEVER], failure=[pb.RequestOp(request_txn=INNER)])),
     ("KV.DeleteRange", DELETE),
     ("KV.Put", pb.PutRequest()),
-    ("KV.Put", pb.PutRequest(key=HIDDEN)),
     ("KV.Put", pb.PutRequest(key=b"k", lease=7)),
     ("KV.Range", pb.RangeRequest(key=b"k", revision=99)),
     ("KV.Txn", pb.TxnRequest(success=[pb.RequestOp()])),

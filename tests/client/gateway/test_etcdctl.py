@@ -231,7 +231,8 @@ def test_users_with_passwords(etcdctl: Path, tmp_path: Path) -> None:
             assert "user name is empty" in await ctl.fails("get", "web/a")
             wrong = await ctl.fails("--user", "ann:wrong", "get", "web/a")
             assert "authentication failed, invalid user ID or password" in wrong
-            assert (await ctl.run("auth", "status"))[0] == "Authentication Status: true"
+            status = await ctl.run("--user", "boss:secret", "auth", "status")
+            assert status[0] == "Authentication Status: true"
             watching = await ctl.start(*ann, "watch", "web/a")
             await ctl.run("--user", "boss", "--password", "secret", "put", "web/a", "y")
             await end(watching)

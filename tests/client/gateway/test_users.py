@@ -33,7 +33,7 @@ from dwcp.gateway.port import open_port
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
-from dwcp.gateway.tokens import NO_NAME, NO_TOKEN, TOKEN_S, WAITING_MAX, WRONG
+from dwcp.gateway.tokens import NO_NAME, NO_TOKEN, TOKEN_S, WAITING_MAX, WRONG, Caller
 from dwcp.wire.operations import Access, Grant
 from dwcp_cli.group import dwcp as command
 from replica.authority import Authority
@@ -114,8 +114,8 @@ async def test_a_user_has_the_rights_of_its_client_and_no_others(tmp_path: Path)
         code, message = await here.put("ci/a", ann)
         assert (code, "permission denied" in message) == (403, True)
         assert await here.put("ci/a", boss) == (200, "")
-        assert (await here.call("auth/status"))[1]["enabled"]
-        assert (await here.call("auth/user/list", ann))[1]["users"] == ["ann", "ci", "boss"]
+        assert (await here.call("auth/status", boss))[1]["enabled"]
+        assert (await here.call("auth/user/list", boss))[1]["users"] == ["ann", "ci", "boss"]
         assert (await here.call("auth/user/get", ann, name="ann"))[1]["roles"] == ["web"]
 
 
@@ -211,13 +211,13 @@ async def test_a_token_ends_and_another_gateway_with_the_same_key_knows_it(tmp_p
         Logins(file, clients, secret, lambda: now[0]) for secret in (b"s" * 32, b"s" * 32, b"x")
     )
     token = await one.tokens.authenticate("ann", "secret")
-    assert other.client_of(token, "") == "web"
+    assert other.user_of(Caller(token)).client == "web"
     with pytest.raises(errors.Refused, match="invalid auth token"):
-        stranger.client_of(token, "")
+        stranger.user_of(Caller(token))
     now[0] += TOKEN_S + 1
     with pytest.raises(errors.Refused, match="invalid auth token"):
-        one.client_of(token, "")
-    one.tokens._waiting = WAITING_MAX
+        one.user_of(Caller(token))
+    one.tokens._waiting[""] = WAITING_MAX
     with pytest.raises(errors.Refused, match="too many requests"):
         await one.tokens.authenticate("ann", "secret")
     for logins in (one, other, stranger):

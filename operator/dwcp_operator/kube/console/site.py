@@ -24,9 +24,10 @@ from dwcp.console.documents import Documents
 from dwcp.console.guard import COOKIE
 from dwcp.console.monitor import Monitor
 from dwcp.console.session import Session, session_of
-from dwcp.console.site import UNAUTHENTICATED
+from dwcp.console.site import UNAUTHENTICATED, method_of
 from dwcp.epochs import RecordChain, read_records
 from dwcp.gateway.backend import Backend
+from dwcp.gateway.rights import Need, need_of
 from dwcp.gateway.tokens import TOKEN_S
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.decoders import decoder_of
@@ -113,8 +114,14 @@ class KubeSite:
             self.documents.forget(backend.client)
             await backend.client.close()
 
-    async def sign_in(self, name: str, password: str) -> str:
+    async def admit(self, request: web.Request) -> None:
+        """Refuse callers who aren't signed in. The API server checks what the others may do."""
+        if need_of(method_of(request)) is not Need.ANYONE:
+            self._user(request)
+
+    async def sign_in(self, request: web.Request, name: str, password: str) -> str:
         """The password is a token. It stays here, and the browser gets a random session id."""
+        del request
         token = password.strip()
         if not re.fullmatch(r"[!-~]{1,16384}", token):
             raise errors.Refused(UNAUTHENTICATED, "this is not a Kubernetes token")
