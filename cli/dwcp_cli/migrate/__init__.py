@@ -5,6 +5,7 @@ cut-over the two change roles, and at a roll-back they change again.
 
 channel.py    calls of etcd's API over gRPC
 stores.py     the two stores behind one interface: etcd or a gateway, and a cluster's own client
+authentication.py  refuses steps that would drop authentication
 leases.py     keeps the follower's leases as they are in the leader
 key_copy.py   makes all keys of the follower equal to the leader's, and compares both by hash
 follower.py   applies the leader's changes to the follower, each exactly once

@@ -177,6 +177,12 @@ def proxy(
     Point your programs at the proxy, then move reads and writes over with the other subcommands.
     """
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
+    if sides.source.cert is not None and tls_client_authority is None:
+        raise click.UsageError(
+            "with --cert, anyone who reaches the proxy would reach etcd without a certificate. "
+            "Add --tls-certificate, --tls-key and --tls-client-authority, or leave out --cert if "
+            "etcd doesn't ask for one"
+        )
     scheme = "http" if files is None else "https"
     host = f"[{listen[0]}]" if ":" in listen[0] else listen[0]
     address = advertise or f"{scheme}://{host}:{listen[1]}"
@@ -251,7 +257,10 @@ def compare(control: tuple[str, int]) -> None:
 @_control_option
 @RESULT
 def cut_over(control: tuple[str, int]) -> None:
-    """Let DWCP lead. Writes pause for less than a second."""
+    """Let DWCP lead. Writes pause for less than a second.
+
+    If etcd has authentication, DWCP must have it too, with the same users.
+    """
     _show(_ask(control, "POST", "/cut-over"))
 
 
@@ -384,7 +393,8 @@ async def _stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
         def remote(name: str, endpoint: Endpoint) -> RemoteStore:
             channel = Channel(endpoint.urls.split(","), endpoint.tls())
             stack.push_async_callback(channel.close)
-            return RemoteStore(name, channel, endpoint.login())
+            has_certificate = endpoint.cert is not None
+            return RemoteStore(name, channel, endpoint.login(), has_certificate=has_certificate)
 
         etcd = remote("etcd", sides.source)
         if sides.target is not None:
@@ -397,7 +407,7 @@ def _run(work: Coroutine[Any, Any, None], sides: Sides) -> None:
     """Run a command. Errors end it with their exit code."""
     from dwcp import errors
     from dwcp.event_loop import EventLoop
-    from dwcp_cli.migrate.follower import MigrationError
+    from dwcp_cli.migrate.stores import MigrationError
 
     if not sides.source.urls:
         work.close()

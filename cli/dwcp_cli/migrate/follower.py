@@ -24,9 +24,18 @@ from dwcp import errors
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.kv_pb2 import Event
 from dwcp_cli.migrate import key_copy
+from dwcp_cli.migrate.authentication import check_protected
 from dwcp_cli.migrate.channel import UNAUTHENTICATED
 from dwcp_cli.migrate.leases import Leases
-from dwcp_cli.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, Store, header_of, one
+from dwcp_cli.migrate.stores import (
+    ALL_AFTER,
+    FIRST_KEY,
+    OWN_KEYS,
+    MigrationError,
+    Store,
+    header_of,
+    one,
+)
 
 POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5
@@ -36,10 +45,6 @@ RESPONSES_WAITING_MAX: Final = 1000
 _HOPELESS: Final = (errors.INVALID_ARGUMENT, errors.PERMISSION_DENIED, UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
 _Changes: TypeAlias = "asyncio.Queue[pb.WatchResponse | Exception]"
-
-
-class MigrationError(Exception):
-    """The migration can't continue; the message says what to do."""
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -106,6 +111,7 @@ class Follower:
             while True:
                 try:
                     if self._reading is None:
+                        await check_protected(self._leader, self._follower)
                         if not await self._resume():
                             await self._copy()
                         self.listen(self.revision)

@@ -26,12 +26,12 @@ from google.protobuf.message import Message
 from dwcp import errors
 from dwcp.gateway.batches import batches
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate import key_copy, watches
-from dwcp_cli.migrate.follower import Follower, MigrationError, Position, prepare
+from dwcp_cli.migrate import authentication, key_copy, watches
+from dwcp_cli.migrate.follower import Follower, Position, prepare
 from dwcp_cli.migrate.reads import MovedReads
 from dwcp_cli.migrate.revisions import Revisions
 from dwcp_cli.migrate.roles import LEADER, LeaderRecord, Roles
-from dwcp_cli.migrate.stores import Store, first, header_of
+from dwcp_cli.migrate.stores import MigrationError, Store, first, header_of
 
 CATCH_UP_S: Final = 10.0
 """How long the follower may take to catch up before writes pause."""
@@ -119,6 +119,9 @@ class Proxy:
         """Answer a call. Raises errors.DWCPError."""
         if method in WRITES:
             return await self._write(method, request, token)
+        may_roll_back = self._changing.locked() or (self.dwcp_leads and not self.finished)
+        if may_roll_back and method in authentication.CHANGES:
+            raise errors.Refused(errors.FAILED_PRECONDITION, authentication.NOT_COPIED)
         while True:
             roles = self.roles
             asked = roles.revisions.asked(request)
@@ -212,6 +215,7 @@ class Proxy:
         async with self._changing:
             if self.dwcp_leads:
                 return
+            await authentication.check_cut_over(self._etcd, self._dwcp)
             follower = Follower(self._dwcp, self._etcd)
             try:
                 async with asyncio.timeout(CATCH_UP_S):
@@ -271,6 +275,7 @@ class Proxy:
             async with self._paused():
                 try:
                     async with asyncio.timeout(ROLL_BACK_S):
+                        await authentication.check_protected(self._dwcp, self._etcd)
                         await self._idle.wait()
                         last = await self._make_equal()
                 except (TimeoutError, errors.DWCPError) as error:

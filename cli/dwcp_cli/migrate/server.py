@@ -23,14 +23,14 @@ from prometheus_client import generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp import errors
-from dwcp.gateway.backends import Backends, Caller
+from dwcp.gateway.backends import Backends
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.rpc import RpcServer
 from dwcp.gateway.server import Gateway
 from dwcp.gateway.services import STREAMS, UNARY, Direct, Stream, Unary
-from dwcp_cli.migrate.follower import MigrationError
+from dwcp.gateway.tokens import Caller
 from dwcp_cli.migrate.proxy import Proxy
-from dwcp_cli.migrate.stores import header_of
+from dwcp_cli.migrate.stores import MigrationError, header_of
 
 STATUS_S: Final = 1.0
 

@@ -10,9 +10,10 @@ from google.protobuf.message import Message
 
 from dwcp import errors
 from dwcp.gateway.backend import Backend
-from dwcp.gateway.backends import Backends, Caller
+from dwcp.gateway.backends import Backends
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.services import STREAMS, UNARY
+from dwcp.gateway.tokens import Caller
 from dwcp_cli.migrate.channel import UNAUTHENTICATED, Channel
 
 FIRST_KEY: Final = b"\0"
@@ -20,8 +21,14 @@ ALL_AFTER: Final = b"\0"
 """As `range_end`: all keys from `key` on."""
 OWN_KEYS: Final = b"dwcp-migrate/"
 """Keys in which a migration keeps its state. They are never copied."""
+NOBODY: Final = "nobody"
+"""An invalid token. A store without authentication ignores it."""
 PAGE_KEYS: Final = 1000
 PAGE_BYTES: Final = 4 * 1024 * 1024
+
+
+class MigrationError(Exception):
+    """The migration can't continue; the message says what to do."""
 
 
 class Store(Protocol):
@@ -45,9 +52,21 @@ class Store(Protocol):
 
 
 class RemoteStore:
-    """etcd, or a gateway. `user` is (name, password), for the migration's own calls."""
+    """etcd, or a gateway. `user` is (name, password), for the migration's own calls.
 
-    def __init__(self, name: str, channel: Channel, user: tuple[str, str] | None = None) -> None:
+    With `has_certificate`, a call without a token would have the rights of the certificate's user.
+    So a caller without a token gets an invalid one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        channel: Channel,
+        user: tuple[str, str] | None = None,
+        *,
+        has_certificate: bool = False,
+    ) -> None:
+        self._no_token = NOBODY if has_certificate else ""
         self.name = name
         self._channel = channel
         self._user = user
@@ -58,7 +77,7 @@ class RemoteStore:
     ) -> Any:
         """See Store."""
         if token is not None or self._user is None:
-            return await self._channel.call(method, request, token or "", limited=limited)
+            return await self._channel.call(method, request, self._sent(token), limited=limited)
         if not self._token:
             await self._log_in()
         try:
@@ -76,10 +95,13 @@ class RemoteStore:
         if token is None and self._user is not None:
             await self._log_in()
             token = self._token
-        answers = self._channel.stream(method, requests, token or "")
+        answers = self._channel.stream(method, requests, self._sent(token))
         async with aclosing(answers):
             async for answer in answers:
                 yield answer
+
+    def _sent(self, token: str | None) -> str:
+        return "" if token is None else token or self._no_token
 
     async def _log_in(self) -> None:
         assert self._user is not None, "there is a user"

@@ -2,6 +2,7 @@
 
 The old leader first delivers everything up to the change. Then each watch is created again in the
 new leader, from the revision after the change. Clients notice nothing but a jump in revisions.
+A client that has logged in has to connect again, because its token is the old leader's.
 """
 
 from __future__ import annotations
@@ -102,7 +103,11 @@ class _Relay:
         self._roles, complete, self._complete = roles, self._complete, True
         self._requests, self._answers = asyncio.Queue(), asyncio.Queue(ANSWERS_WAITING_MAX)
         first = roles.revisions.floor + 1
-        if complete:
+        if complete and self._token:
+            # The new leader doesn't know the token. The client logs in, and continues from here.
+            header = pb.ResponseHeader(revision=roles.revisions.offset + roles.revisions.floor)
+            yield pb.WatchResponse(header=header, watch_id=EVERY_WATCH)
+        elif complete:
             for number, create in sorted(self._watches.items()):
                 # the server chooses 0 for the first one, which can't be asked for
                 again = pb.WatchCreateRequest()
@@ -122,6 +127,8 @@ class _Relay:
                     compact_revision=compacted,
                     cancel_reason="mvcc: required revision has been compacted",
                 )
+        if self._token:
+            raise errors.Indeterminate("etcdserver: leader changed")
         for create in self._unanswered:
             self._create(create)
 

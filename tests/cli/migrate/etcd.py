@@ -91,7 +91,7 @@ class Both:
 @asynccontextmanager
 async def both(place: Path) -> AsyncIterator[Both]:
     """Run etcd, and four DWCP members in this process."""
-    async with etcd_server(place) as server, running() as found:
+    async with etcd_server(place) as server, running(accounts=True) as found:
         channel = Channel([server.url], timeout_s=2)
         try:
             dwcp = LocalStore(Backends(found.backend))

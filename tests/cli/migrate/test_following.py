@@ -11,9 +11,9 @@ import pytest
 
 from cli.migrate.etcd import Both, both, read, write
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate.follower import Follower, MigrationError, prepare
+from dwcp_cli.migrate.follower import Follower, prepare
 from dwcp_cli.migrate.key_copy import digest
-from dwcp_cli.migrate.stores import Store, first, header_of
+from dwcp_cli.migrate.stores import MigrationError, Store, first, header_of
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30

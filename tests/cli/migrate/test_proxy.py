@@ -15,10 +15,9 @@ from cli.migrate.load import Load
 from dwcp import errors
 from dwcp.gateway.port import open_port
 from dwcp.gateway.proto import rpc_pb2 as pb
-from dwcp_cli.migrate.follower import MigrationError
 from dwcp_cli.migrate.proxy import Proxy
 from dwcp_cli.migrate.server import servers
-from dwcp_cli.migrate.stores import header_of
+from dwcp_cli.migrate.stores import MigrationError, header_of
 from replica.wait import until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
