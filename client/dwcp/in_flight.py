@@ -53,6 +53,8 @@ class InFlight(Struct):
     wait_ms: int
     sent_to: set[int] = field(default_factory=set)
     broadcast: bool = False
+    asked: int | None = None
+    """The leader that got it first, or None if it went to all members at once."""
     ask_primary: bool = False
     busy_count: int = 0
     was_busy: set[int] = field(default_factory=set)

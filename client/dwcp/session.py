@@ -17,8 +17,9 @@ one session may be executed in any order: a caller that needs one operation afte
 the first.
 
 An envelope goes to the believed primary first; every replica answers all connections of the
-client. After a time-out it goes to all, which makes backups watch the primary. The believed
-primary is that of the (f+1)-th highest view seen: at least one honest replica is there.
+client. After a time-out it goes to all, which makes backups watch the primary. Some envelopes go
+to all at once, so that backups also notice a slow primary (witnesses.py). The believed primary is
+that of the (f+1)-th highest view seen: at least one honest replica is there.
 
 A session is opened through the log when there is something to send; after a long idle time, or
 when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
@@ -84,6 +85,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
+from dwcp.witnesses import SAMPLE_BYTES_MAX, Witnesses
 
 OPEN_ATTEMPTS_MAX: Final = 3
 BUSY_PATIENCE: Final = 3
@@ -133,6 +135,7 @@ class SessionCore:
         self._wanted_ms: int | None = None
         self._in_flight: dict[bytes, InFlight] = {}
         self._pacer = RequestPacer(self.limits.apart_ms, FULL_ENVELOPE)
+        self._witnesses = Witnesses()
         self._asked = -1
         """The primary that got the newest envelope first."""
         self._history = SettledRequests()
@@ -398,7 +401,10 @@ class SessionCore:
         if primary != self._asked:
             self._asked = primary
             self._pacer.moved()
-        if primary in self._connected:
+        may_lie = self._genesis.trust != "Crash"
+        wants_all = may_lie and self._witnesses.are_wanted(len(envelope.body), now_ms)
+        if primary in self._connected and not wants_all:
+            item.asked = primary
             self._send_to(item, (primary,))
         else:
             self._broadcast(item)
@@ -443,6 +449,11 @@ class SessionCore:
         if item.session:
             took_ms = now_ms - item.started_ms
             self._pacer.answered(len(item.groups), len(self._waiting.groups), took_ms, now_ms)
+            is_comparable = item.broadcast or len(item.envelope.body) <= SAMPLE_BYTES_MAX
+            if item.asked is None:
+                self._witnesses.answered_with(took_ms)
+            elif item.asked == self.primary and is_comparable:
+                self._witnesses.answered_without(took_ms, now_ms)
         if item.session == self._session:
             self._settled.add(item.sequence)
             while self._acked + 1 in self._settled:

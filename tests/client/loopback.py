@@ -94,7 +94,9 @@ class LoopbackMember:
             await asyncio.wait([self._task])
             self.runner = None
 
-    def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
+    def admit(
+        self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
+    ) -> None:
         if self.deaf:
             return
         body = decode_body(envelope.body)

@@ -348,6 +348,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
     - `proven`: the number of members of which the replica can prove that they lied in this epoch.
+    - `suspect`: the leader that the replica finds too slow, if any.
     """
 
     epoch: Count
@@ -359,6 +360,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     stable: Count
     mute: bool = False
     proven: Count = 0
+    suspect: Count | None = None
 
 
 class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):

@@ -224,7 +224,7 @@ class ConnectHandler:
     def _take(self, service: ClientService, client: bytes, answers: _Answers, frame: bytes) -> None:
         match decode_frame(frame):
             case Envelope() as envelope:
-                service.admit(envelope, answers.answer)
+                service.admit(envelope, answers.answer, client)
             case ClaimSession(session, shared):
                 service.replies.claim(client, session, answers, shared=shared)
             case Query() as query:

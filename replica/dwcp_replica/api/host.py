@@ -59,8 +59,10 @@ class ClientService(Protocol):
         """Where clients wait for their replies."""
         ...
 
-    def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
-        """Accept a decoded envelope. Never waits.
+    def admit(
+        self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
+    ) -> None:
+        """Accept a decoded envelope. Never waits. `sender` is the connection's key, if it has one.
 
         `answer` is called at most once, now or later, and only with what concerns this sender
         alone: Busy, Rejected, or the reply to a request that was executed before. Replies to

@@ -44,6 +44,7 @@ class ViewChangeReason(StrEnum):
 
     TIMEOUT = "timeout"
     SILENT = "silent"
+    SLOW = "slow"
     EQUIVOCATION = "equivocation"
     JOINED = "joined"
     RESTARTED = "restarted"
@@ -469,6 +470,12 @@ class Stopping(Struct, frozen=True):
     """This replica is about to stop. Its log must prove all that it has executed, for a backup."""
 
 
+class Suspect(Struct, frozen=True):
+    """Clients wait much longer under this leader than they should (store/leader_judge.py)."""
+
+    leader: int
+
+
 class ReadIndex(Struct, frozen=True):
     """A read that does not go through the log (Raft under Crash trust; Ongaro 2014, section 6.4).
 
@@ -508,6 +515,7 @@ Input = (
     | TransferBegun
     | Restored
     | HandOver
+    | Suspect
     | Stopping
     | ReadIndex
     | Learners

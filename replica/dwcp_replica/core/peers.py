@@ -38,6 +38,7 @@ def status(core: Core) -> Status:
         stable=core.low,
         mute=core.mute is not None,
         proven=len(core.evidence),
+        suspect=core.suspect,
     )
 
 

@@ -27,7 +27,7 @@ from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.state import StableCheckpoint
 from dwcp.wire.switch import AdminSwitch, SwitchRequest
-from dwcp_replica.core import catchup, checkpoints, collection, peers, restore, transfer
+from dwcp_replica.core import catchup, checkpoints, collection, peers, restore, suspicion, transfer
 from dwcp_replica.core.driver import Driver, Handler
 from dwcp_replica.core.effects import (
     EVERYONE,
@@ -48,6 +48,7 @@ from dwcp_replica.core.effects import (
     Saved,
     Stopping,
     Submit,
+    Suspect,
     Tick,
     TransferBegun,
     TransferDone,
@@ -223,6 +224,12 @@ class Replica:
         return self._core.view
 
     @property
+    def followed(self) -> int | None:
+        """The leader that this replica follows, or None if it leads or takes no part in a view."""
+        core = self._core
+        return core.primary if core.active and core.primary != core.me else None
+
+    @property
     def pending(self) -> int:
         """How many requests wait to become final."""
         return len(self._core.pool)
@@ -300,6 +307,8 @@ class Replica:
                 self._keeper.protocol_choice.on_preference(core, event)
             case HandOver(to) if not self._is_idle:
                 self._driver.hand_over(core, to)
+            case Suspect(leader) if not self._is_idle:
+                suspicion.suspect(core, leader)
             case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
                 self._ask(event)
 

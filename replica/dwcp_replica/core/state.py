@@ -196,6 +196,10 @@ class Core:
         self.allowance: dict[int, tuple[int, int]] = {}
         self.member_turn_ms: dict[int, int] = {}
         """From when on the leader takes the next request of each member."""
+        self.suspected: int | None = None
+        self.suspected_until_ms = 0
+        self.joined_view = 0
+        """The last view in which this replica joined the suspicion of others."""
         self.view_since_ms = 0
         self.progress_ms = 0
         self.change_timer_ms: int | None = None
@@ -249,6 +253,11 @@ class Core:
         if not self.active or self.primary != self.me:
             return False
         return self.mute is None and self.transfer is None and not self.stateless
+
+    @property
+    def suspect(self) -> int | None:
+        """The leader that this replica finds too slow at present (suspicion.py), or None."""
+        return self.suspected if self.now_ms < self.suspected_until_ms else None
 
     @property
     def state(self) -> StateTree:

@@ -45,12 +45,14 @@ from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.core.effects import Submit
 from dwcp_replica.node.engine import Engine
 from dwcp_replica.node.hooks import ReplyHook
+from dwcp_replica.node.own_time import thread_ms
 from dwcp_replica.node.pending_pulls import PendingPulls
 from dwcp_replica.node.read_queue import ReadQueue, read_query
 from dwcp_replica.node.signatures import SignatureFinder, SignatureGate
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
+from dwcp_replica.store.leader_judge import LeaderJudge
 from dwcp_replica.store.watch_events import PulledEvents
 
 RETRY_AFTER_MS: Final = 100
@@ -74,6 +76,7 @@ class Admission:
         reply_hook: ReplyHook | None,
         may_read: Callable[[Sequence[Read]], bool],
         supervisor: TaskSupervisor,
+        rtt_ms: Callable[[], float | None],
     ) -> None:
         self.genesis = genesis
         self.verifier = verifier
@@ -91,6 +94,7 @@ class Admission:
         self.reads = ReadQueue(store)
         self.pulls = PendingPulls(store, self._page, self._denied)
         self._rules = AdmissionRules(store)
+        self._judge = LeaderJudge(lambda: thread_ms() + engine.disk_ms, rtt_ms)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Answer under this record, with this key, from now on."""
@@ -110,7 +114,9 @@ class Admission:
         """This replica's public key."""
         return self._signer.public_key
 
-    def admit(self, envelope: Envelope, answer: Callable[[Answer], None]) -> None:
+    def admit(
+        self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
+    ) -> None:
         """Accept an envelope, or answer it at once; see ClientService."""
         is_client = self.is_client(envelope.client)
         found = self._rules.check(
@@ -126,7 +132,7 @@ class Admission:
 
         def judged(holds: bool) -> None:
             if holds:
-                self._take(envelope, body, answer)
+                self._take(envelope, body, answer, sender)
             else:
                 message = "the client's signature on the envelope does not verify"
                 self._reject(envelope, SIGNATURE, message, answer)
@@ -201,6 +207,10 @@ class Admission:
                     self.replies.deliver(outcome.client, outcome.session, reply)
         for start in range(0, len(shared), SHARED_REPLIES_MAX):
             self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
+        engine = self._engine
+        slow = self._judge.executed(outcomes, engine.record, engine.followed, _now_ms())
+        if slow is not None:
+            engine.inbox.put(slow)
 
     def _may_share(self, outcome: Outcome) -> bool:
         return (
@@ -222,7 +232,11 @@ class Admission:
             self.replies.deliver_shared(client, session, SharedReplies(tuple(replies)))
 
     def _take(
-        self, envelope: Envelope, body: EnvelopeBody, answer: Callable[[Answer], None]
+        self,
+        envelope: Envelope,
+        body: EnvelopeBody,
+        answer: Callable[[Answer], None],
+        sender: bytes | None,
     ) -> None:
         match self._rules.take(envelope, body, time.monotonic()):
             case Outcome() as known:
@@ -231,8 +245,12 @@ class Admission:
                     answer(reply)
             case Refusal() as refusal:
                 self._refuse(envelope, refusal, answer)
-            case Verdict.SUBMIT:
-                self._engine.inbox.put(Submit(envelope))
+            case verdict:
+                engine = self._engine
+                if verdict is Verdict.SUBMIT:
+                    engine.inbox.put(Submit(envelope))
+                if sender == envelope.client:
+                    self._judge.arrived(envelope, engine.record, engine.followed, _now_ms())
 
     def _refuse(
         self, envelope: Envelope, refusal: Refusal, answer: Callable[[Answer], None]
@@ -312,3 +330,7 @@ class Admission:
             sig=bytes(SIGNATURE_BYTES),
         )
         return reply if self._reply_hook is None else self._reply_hook(reply)
+
+
+def _now_ms() -> float:
+    return time.monotonic() * 1000

@@ -158,6 +158,8 @@ class Engine:
     ) -> None:
         self.inbox = Inbox()
         self.disk_full = False
+        self.disk_ms = 0.0
+        """The total time of all writes to the log."""
         self._core = core
         self._store = store
         self._checkpoints = checkpoints
@@ -204,6 +206,11 @@ class Engine:
     def view(self) -> int:
         """The present view or term (Replica.view)."""
         return self._core.view
+
+    @property
+    def followed(self) -> int | None:
+        """The leader that this replica follows (Replica.followed)."""
+        return self._core.followed
 
     @property
     def pending(self) -> int:
@@ -483,6 +490,7 @@ class Engine:
         self._journal.sync()
         took_s = time.perf_counter() - began_s
         self._pace.note(took_s)
+        self.disk_ms += took_s * 1000
         self._metrics.fsync_seconds.observe(took_s)
         self._metrics.group_records.observe(len(records))
 

@@ -75,6 +75,8 @@ class ModeAgent:
         self._mode = self.mode
         metrics.mode = self._mode.value
         self._switches = store.modes.state.switches
+        self.quorum_rtt_ms: float | None = None
+        """The round trip to a quorum in the last round of measurements."""
         self._seen: tuple[object, ...] = ()
         self._turns = Turns(PLACE_ROUNDS * self._policy.measure_ms, _now_ms())
         self._reporter = NetworkReporter(genesis.hash(), signer)
@@ -120,6 +122,8 @@ class ModeAgent:
 
     def after_round(self) -> None:
         """Handle the results of a measurement round."""
+        rtt_us = self.reach.rtt_us
+        self.quorum_rtt_ms = None if rtt_us is None else rtt_us / 1000
         if self._store.target is None and self._engine.standing.me is not None:
             self._report()
             self._ask()

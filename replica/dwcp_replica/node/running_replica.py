@@ -159,6 +159,7 @@ class RunningReplica:
             reply_hook=reply,
             may_read=self._may_read,
             supervisor=self.supervisor,
+            rtt_ms=lambda: self.modes.quorum_rtt_ms,
         )
         self._answer = self.supervisor.guard("answers", self.admission.executed)
         self._set_up_documents(found, signer)

@@ -7,7 +7,7 @@ import pytest
 from dwcp.wire.envelope import Batch, Envelope
 from dwcp.wire.peer import Forward, PrePrepare
 from dwcp.wire.records import Protocol
-from dwcp_replica.core.effects import Submit
+from dwcp_replica.core.effects import Submit, Suspect
 from replica.core.conversation import WALL_MS, Conversation
 from replica.core.pbft.test_view_start import Stage
 
@@ -97,3 +97,37 @@ def test_an_entry_with_two_requests_of_one_member_is_refused() -> None:
     batch = Batch(WALL_MS + stage.now_ms, own(stage, 0, 2))
     stage.tell([1], PrePrepare(stage.entry(1, 1, stage.genesis.start_hash, batch)))
     assert stage.replicas[1].standing().last == 0
+
+
+@both
+def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) -> None:
+    talk = Conversation(n=7, protocol=protocol)
+    for _ in range(4):
+        for liar in (5, 6):
+            talk._act(liar, Suspect(0))
+        talk.wait(300)
+    assert leaders(talk) == {(0, 1)}
+
+
+@both
+def test_a_leader_that_f_plus_one_members_suspect_is_replaced_once(protocol: Protocol) -> None:
+    talk = Conversation(protocol=protocol)
+    for member in (2, 3):
+        talk._act(member, Suspect(0))
+    talk.wait(600)
+    replaced = leaders(talk)
+    assert len(replaced) == 1
+    assert talk.replicas[1].standing().primary != 0
+    talk.wait(1500)
+    assert leaders(talk) == replaced
+    assert all(one._core.suspect is None for one in talk.replicas)
+
+
+def test_a_raft_leader_that_ignores_f_plus_one_members_is_replaced_in_the_same_epoch() -> None:
+    talk = Conversation(protocol="raft")
+    talk.replicas[0]._core.pool.is_settled = lambda _envelope: True
+    for member in (2, 3):
+        talk._act(member, Submit(own(talk, member)[0]))
+    talk.wait(750)
+    assert talk.values(1) == [b"own", b"own"]
+    assert talk.replicas[1].standing().epoch == 0

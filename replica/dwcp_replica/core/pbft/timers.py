@@ -9,7 +9,7 @@ for as long as the replica waits.
 from __future__ import annotations
 
 from dwcp.wire.peer import Header, PrePrepare, Status
-from dwcp_replica.core import catchup, election_store, empty_entries, peers
+from dwcp_replica.core import catchup, election_store, empty_entries, peers, suspicion
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import ViewChangeReason
 from dwcp_replica.core.pbft import view_change
@@ -51,6 +51,8 @@ def overdue(core: Core) -> ViewChangeReason | None:
     if core.is_leader_missing and core.view == 1 and core.heard_ms[primary] < core.now_ms:
         sometimes("the first primary of an epoch was replaced because it had not sealed the last")
         return ViewChangeReason.SILENT
+    if suspicion.is_given_up(core, primary):
+        return ViewChangeReason.SLOW
     too_old_ms = core.now_ms - core.timeout_ms()
     if primary == core.me or core.view_since_ms >= too_old_ms:
         return None  # this primary has not had enough time since its view began
@@ -158,6 +160,8 @@ def cc_covers(core: Core, header: Header) -> bool:
 def on_status(core: Core, sender: int, message: Status) -> None:
     """Remember the status of another replica, and send it the NEW-VIEW if it has missed it."""
     core.peers[sender] = message
+    if message.suspect is not None:
+        suspicion.join(core)
     if message.mute and sender == core.primary:
         core.heard_ms[sender] = core.view_since_ms  # the primary is up, but it cannot lead
     behind = message.view < core.view or (message.view == core.view and not message.active)

@@ -21,7 +21,7 @@ from dwcp.wire.peer import (
     VoteSig,
     elect_signing_bytes,
 )
-from dwcp_replica.core import election_store, proposals
+from dwcp_replica.core import election_store, proposals, suspicion
 from dwcp_replica.core.chain import Branch, Point, Slot
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import (
@@ -214,6 +214,8 @@ def objection(core: Core, sender: int, message: VoteRequest) -> str | None:
         return "far-term"
     if sender in core.evidence:
         return "convicted"
+    if suspicion.is_given_up(core, sender):
+        return "suspected"
     if has_leader(core) and not transferred(core, sender, message.transfer):
         return "leader-lives"
     try:

@@ -12,7 +12,7 @@ from typing import Final
 
 from dwcp.wire.envelope import batch_digest
 from dwcp.wire.peer import Append, Appended, Certificate, Entry, Header, TermStart
-from dwcp_replica.core import catchup, election_store, evidence, proposals
+from dwcp_replica.core import catchup, election_store, evidence, proposals, suspicion
 from dwcp_replica.core.chain import Point, Slot
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.elections import MissingElectionsError
@@ -265,7 +265,7 @@ def join(core: Core, term: int) -> None:
 def signs(core: Core, leader: int) -> bool:
     """True if this replica may vote for entries of this leader."""
     able = core.active and core.mute is None
-    return able and leader not in core.evidence
+    return able and leader not in core.evidence and not suspicion.is_given_up(core, leader)
 
 
 def ack(core: Core, leader: int, message: Append, upto: int) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp_replica.core import empty_entries
+from dwcp_replica.core import empty_entries, suspicion
 from dwcp_replica.core.effects import PanicReason, ViewChangeReason
 from dwcp_replica.core.state import Core
 
@@ -33,6 +33,15 @@ def starves(core: Core) -> bool:
     return any(core.now_ms - max(since, core.raft.begun_ms) > patience_ms for since in waiting)
 
 
+def ignores_request(core: Core) -> bool:
+    """True if the leader is heard and its entries become final, but a request waits too long."""
+    oldest_ms, too_old_ms = core.pool.oldest_ms(), core.now_ms - core.timeout_ms()
+    if not core.active or oldest_ms is None or max(oldest_ms, core.view_since_ms) >= too_old_ms:
+        return False
+    is_heard = core.now_ms - (core.raft.heard_ms or 0) <= core.raft.patience_ms
+    return is_heard and (core.log.last == core.final or core.progress_ms >= too_old_ms)
+
+
 def reason(core: Core) -> ViewChangeReason | None:
     """Why the current leader should be replaced, or None if it is working.
 
@@ -42,6 +51,8 @@ def reason(core: Core) -> ViewChangeReason | None:
     """
     if core.primary in core.evidence:
         return ViewChangeReason.EQUIVOCATION
+    if suspicion.is_given_up(core, core.primary):
+        return ViewChangeReason.SLOW
     too_old_ms = core.now_ms - core.timeout_ms()
     if core.primary == core.me or core.view_since_ms >= too_old_ms:
         return None

@@ -33,7 +33,7 @@ from dwcp.wire.peer import (
     Prepare,
     Transfer,
 )
-from dwcp_replica.core import proposals, tally
+from dwcp_replica.core import proposals, suspicion, tally
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import SteppedDown
 from dwcp_replica.core.phase import Step
@@ -399,7 +399,9 @@ def quorum_answers(core: Core) -> bool:
 
 
 def stalls(core: Core) -> bool:
-    """True if proposed entries are not becoming final in time."""
+    """True if proposed entries are not becoming final in time, or a quorum finds them too slow."""
+    if suspicion.is_given_up(core, core.me):
+        return True
     too_old_ms = core.now_ms - core.timeout_ms()
     return core.log.last > core.final and max(core.progress_ms, core.view_since_ms) < too_old_ms
 
@@ -438,7 +440,8 @@ def hand_over(core: Core, to: int | None = None) -> None:
 def _can_take_over(core: Core, member: int) -> bool:
     """True for a follower that answers, signs, and has almost all entries."""
     raft, behind = core.raft, core.window // 2
-    fresh_ms = core.now_ms - role.election_ms(core)
+    # A distant follower's answers can be more than an election timeout apart.
+    fresh_ms = core.now_ms - QUORUM_ELECTIONS * role.election_ms(core)
     known = member in raft.progress and raft.progress[member].match >= core.log.last - behind
     barred = member in core.record.barred or is_mute(core, member)
     return known and not barred and raft.answered_ms.get(member, -1) >= fresh_ms

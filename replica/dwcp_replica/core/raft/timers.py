@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.peer import Status
-from dwcp_replica.core import catchup, peers
+from dwcp_replica.core import catchup, peers, suspicion
 from dwcp_replica.core.coverage import sometimes
 from dwcp_replica.core.effects import ViewChangeReason
 from dwcp_replica.core.raft import election, leader_failure, leader_role, role
@@ -34,6 +34,9 @@ def on_tick(core: Core) -> None:
         if core.now_ms >= core.raft.beat_ms:
             leader_role.beat(core)
         return
+    if leader_failure.ignores_request(core):
+        # An election needs a quorum, and the leader may ignore the requests of only f+1 members.
+        suspicion.suspect(core, core.primary)
     reason = why_stand(core)
     if reason is not None:
         election.stand(core, reason)
@@ -118,6 +121,8 @@ def readmit(core: Core) -> None:
 def on_status(core: Core, sender: int, message: Status) -> None:
     """Remember the status of another replica."""
     core.peers[sender] = message
+    if message.suspect is not None:
+        suspicion.join(core)
     if 0 <= sender < core.n:
         core.raft.terms[sender] = max(1, message.view)
     catchup.pursue(core)
