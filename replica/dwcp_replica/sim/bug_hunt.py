@@ -68,6 +68,7 @@ class Setting:
     quiet: tuple[int, int] = (0, 0)
     watching: bool | None = None
     answer_ms_max: int | None = None
+    late_answers_ms_max: int | None = None
     clients: int | None = None
     think_ms: int | None = None
     leases: bool = False
@@ -100,6 +101,7 @@ class Setting:
             quiet=self.quiet,
             leases=self.leases,
             answer_ms_max=self.answer_ms_max,
+            late_answers_ms_max=self.late_answers_ms_max,
         )
         assert scenario.is_bearable, "more liars than f"
         return scenario

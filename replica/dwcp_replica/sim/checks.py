@@ -39,6 +39,8 @@ from dwcp_replica.core.effects import (
     ViewEntered,
 )
 from dwcp_replica.core.epochs.keyring import ErasedKey
+from dwcp_replica.core.peers import MEMBER_REQUEST_EVERY_MS
+from dwcp_replica.core.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.core.state import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.sim.client import Call
 from dwcp_replica.sim.host import Host
@@ -66,6 +68,7 @@ class Checker:
         self.chain: dict[int, bytes] = {}
         self.events: list[tuple[int, Event]] = []
         self.refused: Counter[str] = Counter()
+        self._of_members: Counter[bytes] = Counter()
         self.views = 1
         self.transfers = 0
         self.leaders: set[tuple[int, int]] = set()
@@ -232,6 +235,7 @@ class Checker:
                 self._follow(host)
             self._final(host, index, hash_, self._epoch_of(index))
             self._once(host, index, outcomes)
+            self._within_share(host, outcomes)
             if self._has_leases and (fault := self.leases.executed(host)) is not None:
                 self._fail(host, f"lease: {fault}")
         if self.chain.setdefault(index, hash_) != hash_:
@@ -261,6 +265,16 @@ class Checker:
             if first is not None:
                 self._fail(host, f"exactly once: executed a request of {first} again at {index}")
             self._places[outcome.request] = index
+
+    def _within_share(self, host: Host, outcomes: tuple[Outcome, ...]) -> None:
+        """Honest leaders order only a few of the requests that a member signs itself."""
+        if host.record.primary(host.view) in self._liars or len(self._liars) > 1:
+            return
+        self._of_members.update(one.client for one in outcomes if one.client in self._who)
+        leaders = len(self.leaders) + self.epochs
+        most = leaders * PENDING_PER_MEMBER_MAX + host.world.now_ms // MEMBER_REQUEST_EVERY_MS
+        if max(self._of_members.values(), default=0) > 1.1 * most:  # clocks drift
+            self._fail(host, f"share: executed more than {most} requests of one member")
 
     def answered(self, host: Host, operations: tuple[Read, ...]) -> None:
         """A member answers a fast read.

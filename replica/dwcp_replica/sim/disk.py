@@ -26,6 +26,8 @@ class Disk:
     ) -> None:
         self.records: list[Record] = []
         self.busy = False
+        self.busy_ms = 0
+        """The total time of all writes."""
         self.mute: str | None = None
         self._world = world
         self._random = random
@@ -96,6 +98,7 @@ class Disk:
 
     def _begin(self, done: Callable[[], None]) -> None:
         delay = self._sync_ms * 10 if self._random.random() < SPIKE else self._sync_ms
+        self.busy_ms += delay
         self._world.after(delay, self._finish, self._incarnation, done)
 
     def _finish(self, incarnation: int, done: Callable[[], None]) -> None:

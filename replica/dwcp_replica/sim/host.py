@@ -40,6 +40,7 @@ from dwcp_replica.core.effects import (
     EpochEntered,
     Event,
     Input,
+    MessageRefused,
     Order,
     Outbound,
     ReadAnswer,
@@ -58,8 +59,10 @@ from dwcp_replica.core.effects import (
 )
 from dwcp_replica.core.epochs.keyring import ErasedKey
 from dwcp_replica.core.epochs.protocol_choice import Preference
+from dwcp_replica.core.modes.reach import Link, reach
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.restore import OwnState
+from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.sim import limits
 from dwcp_replica.sim.crypto import member_of
 from dwcp_replica.sim.disk import Disk
@@ -69,6 +72,7 @@ from dwcp_replica.sim.process import Process
 from dwcp_replica.sim.world import Machine, World
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.leader_judge import LeaderJudge
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
@@ -82,6 +86,8 @@ CLOCK_STEP_MS = 8
 
 Each tick costs as much as a message.
 """
+PAUSE_S_MIN = 0.001
+"""Virtual time has no shorter pauses."""
 BROKEN = (AssertionError, LookupError, TypeError, ValueError, AttributeError, ArithmeticError)
 """Exceptions that show an error in the code."""
 
@@ -154,7 +160,7 @@ class Host:
         self._saving_due = False
         self._saving: MemoryView | None = None
         if liar is not None:
-            liar.join(self._say, world)
+            liar.join(self._say, self.feed, world)
 
     # --- start and stop ----------------------------------------------------------------------
 
@@ -169,6 +175,9 @@ class Host:
         self.store = Store(self.genesis, limits.STORE, self.records)
         self.checkpoints = CheckpointStore(self.store)
         self._admission = AdmissionRules(self.store)
+        self._judge = LeaderJudge(lambda: self.disk.busy_ms, self._quorum_rtt_ms)
+        self._throttle = Throttle()
+        self._paused: dict[int, deque[tuple[PeerMessage, int]]] = {}
         applied = None if self.store.target else self.store.applied_index
         self.core = Replica(
             genesis=self.genesis,
@@ -272,8 +281,41 @@ class Host:
         if place is None:
             return  # unknown members cannot connect
         message = decode_message(frame) if isinstance(frame, bytes) else frame
-        if self.liar is None or self.liar.hear(place, message):
+        if self.liar is not None and not self.liar.hear(place, message):
+            return
+        size_bytes = len(frame) if isinstance(frame, bytes) else 0
+        if place in self._paused:
+            self._paused[place].append((message, size_bytes))
+        else:
+            self._read(place, deque([(message, size_bytes)]))
+
+    def _read(self, place: int, unread: deque[tuple[PeerMessage, int]]) -> None:
+        """Read a member's messages until the throttle asks for a pause (node/intake.py)."""
+        while unread and self.up:
+            now_s, is_fetching = self.clock_ms / 1000, self.store.target is not None
+            pause_s = self._throttle.pause_s(place, unread[0][1], now_s, is_fetching=is_fetching)
+            if pause_s >= PAUSE_S_MIN:
+                self._paused[place] = unread
+                self.world.after(int(pause_s * 1000), self._read_on, place, self.incarnation)
+                return
+            self._take(place, unread.popleft()[0])
+
+    def _read_on(self, place: int, incarnation: int) -> None:
+        if incarnation == self.incarnation:
+            unread = self._paused.pop(place)
+            self._take(place, unread.popleft()[0])
+            self._read(place, unread)
+
+    def _take(self, place: int, message: PeerMessage) -> None:
+        if self._throttle.takes(place, message, self.clock_ms / 1000):
             self.feed(Received(place, message))
+
+    def _quorum_rtt_ms(self) -> float | None:
+        """What the member would measure: the round trip with which it reaches a quorum."""
+        others = [peer for peer in self.peers if self.record.member_with(peer.identity) is not None]
+        links = [Link(rtt_us=1000 * self.world.rtt_ms(self.name, peer.name)) for peer in others]
+        rtt_us = reach(links, len(self.record.members), self.record.trust).rtt_us
+        return None if rtt_us is None else rtt_us / 1000
 
     def _enter(self, epoch: int) -> None:
         """Note that the engine has reported this epoch.
@@ -311,6 +353,8 @@ class Host:
             found = self._admission.take(envelope, checked, now_s)
         else:
             found = checked
+        if found in (Verdict.SUBMIT, Verdict.SUBMITTED):
+            self._judge.arrived(envelope, self.core.record, self.core.followed, self.clock_ms)
         if found is Verdict.SUBMIT:
             self.feed(Submit(envelope))
         elif isinstance(found, Outcome):
@@ -447,6 +491,10 @@ class Host:
         for event in events:
             if isinstance(event, ViewEntered):
                 self.view = event.view
+            elif isinstance(event, MessageRefused):
+                self._throttle.refused(
+                    self._place_of(event.sender), event.reason, self.clock_ms / 1000
+                )
             elif isinstance(event, CheckpointStable):
                 self._stable(event.index)
             elif isinstance(event, EpochEntered):
@@ -455,6 +503,11 @@ class Host:
                 self.observer.event(self, event)
             if isinstance(event, Retired) and self._is_removed:
                 self.retire()
+
+    def _place_of(self, member: int) -> int | None:
+        """The number of a member's connection, from its number in the record."""
+        members = self.record.members
+        return self.places.get(members[member].identity) if 0 <= member < len(members) else None
 
     def _apply(self, entry: Entry) -> None:
         index = entry.header.index
@@ -465,6 +518,9 @@ class Host:
         for outcome in outcomes:
             self._admission.forget(outcome.request)
             self._answer(outcome)
+        slow = self._judge.executed(outcomes, self.core.record, self.core.followed, self.clock_ms)
+        if slow is not None:
+            self.feed(slow)
         self.reads.answer_pulls()
         state = None
         if index % self.store.record.parameters.checkpoint_interval == 0:
@@ -512,6 +568,8 @@ class Host:
     def _answer(self, outcome: Outcome) -> None:
         if self.number is None:
             return  # answers of replicas that are not members don't count
+        if self.liar is not None and not self.liar.replies():
+            return
         reply = Reply(
             request=outcome.request,
             index=outcome.index,

@@ -42,7 +42,7 @@ from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp.wire.switch import SwitchRequest
-from dwcp_replica.core.effects import EVERYONE, Outbound
+from dwcp_replica.core.effects import EVERYONE, Input, Outbound
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.sim.world import World
 
@@ -77,12 +77,16 @@ class Liar:
         self.timeout_ms = context.genesis.parameters.request_timeout_ms
         self.record = context.genesis
         self._say: Callable[[Outbound], None]
+        self.feed: Callable[[Input], None]
         self._world: World
 
     # --- called by the host --------------------------------------------------------------------
 
-    def join(self, say: Callable[[Outbound], None], world: World) -> None:
-        """Get access to the network."""
+    def join(
+        self, say: Callable[[Outbound], None], feed: Callable[[Input], None], world: World
+    ) -> None:
+        """Get access to the network, and to the inputs of this member's engine."""
+        self.feed = feed
         self._say = say
         self._world = world
         if self.beat_every_ms:
@@ -126,6 +130,10 @@ class Liar:
 
     def answers(self) -> bool:
         """Return False to ignore fast reads."""
+        return True
+
+    def replies(self) -> bool:
+        """Return False to send clients no replies."""
         return True
 
     def reply(self, reply: Reply) -> Reply:

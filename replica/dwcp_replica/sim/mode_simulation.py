@@ -15,6 +15,7 @@ from random import Random
 from typing import Final
 
 from dwcp.wire.records import ModePolicy, Protocol
+from dwcp_replica.core.effects import Submit
 from dwcp_replica.core.modes.decide import PROTOCOL_OF, Mode
 from dwcp_replica.core.modes.reach import Link as Measured
 from dwcp_replica.core.modes.reach import Reach, reach
@@ -127,8 +128,7 @@ class ModeSimulation(Simulation):
         modes = host.store.modes
         envelope = None if network is None else reporter.envelope(modes, network, wall_ms)
         if envelope is not None:
-            self.checker.submitted.add(envelope.digest())
-            host.envelope(envelope)
+            host.feed(Submit(envelope))
         wish = modes.preference(host.record, host.store.applied_index)
         if wish is not None:
             host.feed(wish)

@@ -14,6 +14,7 @@ from dwcp_replica.sim import (
     bugs,
     client_bugs,
     epoch_bugs,
+    goal_bugs,
     guilt_bugs,
     lease_bugs,
     process_bugs,
@@ -352,6 +353,7 @@ PLANTED: Final = {
         *guilt_bugs.LIST,
         *row_bugs.LIST,
         *turn_bugs.LIST,
+        *goal_bugs.LIST,
     )
 }
 """All planted bugs by name."""

@@ -14,6 +14,7 @@ from dwcp_replica.sim import (
     state_lies,
     tricks,
 )
+from dwcp_replica.sim.goals import GOALS
 from dwcp_replica.sim.liar import Liar
 
 LIARS: Final[Mapping[str, type[Liar]]] = {
@@ -60,6 +61,7 @@ LIARS: Final[Mapping[str, type[Liar]]] = {
     "votes-for-all": raft_lies.VotesForAll,
     "wrong-answers": raft_lies.WrongAnswers,
     "wrong-replies": lies.WrongReplies,
+    **{name: goal.liar for name, goal in GOALS.items()},
 }
 """`forgetful` restarts with an empty disk and its old key. `twins` runs two engines."""
 
@@ -84,6 +86,7 @@ ANYWHERE: Final = frozenset(
         "silent",
         "twins",
         "wrong-replies",
+        *GOALS,
     )
 )
 """Lies that are possible in both protocols."""

@@ -441,11 +441,16 @@ class Simulation:
         ]
 
     def _prompt(self, calls: Sequence[Call]) -> None:
-        """Check that no operation took longer than this scenario allows."""
+        """Check that operations took no longer than this scenario allows."""
         most_ms = self.scenario.answer_ms_max
         for call in calls:
             if most_ms is not None and (call.returned_ms or 0) - call.invoked_ms > most_ms:
                 raise Violation(f"liveness: {call.client} waited over {most_ms} ms for an answer")
+        most_ms = self.scenario.late_answers_ms_max
+        late = sorted(calls, key=lambda call: call.invoked_ms)[len(calls) // 2 :]
+        took_ms = sum((call.returned_ms or 0) - call.invoked_ms for call in late)
+        if most_ms is not None and took_ms > most_ms * len(late):
+            raise Violation(f"progress: answers still take {took_ms // len(late)} ms on average")
 
     def _steady(self) -> None:
         """Check that there were no unnecessary changes of leader, as after one lost message."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
+from dwcp_replica.sim.goals import GOALS
 from dwcp_replica.sim.limits import REQUEST_BYTES_MAX
 from dwcp_replica.sim.registry import LIARS_OF
 from dwcp_replica.sim.world import Link, Machine
@@ -23,6 +24,8 @@ FAULTS_MS: Final = 2500
 RAFT_SHARE: Final = 0.4
 CRASH_SHARE: Final = 0.25
 """The share of Raft runs with Crash trust."""
+GOALS_SHARE: Final = 0.15
+"""The share of liars that pursue a goal with valid messages."""
 CRASH_SIZES: Final = (1, 3, 5)
 REAL_EVERY: Final = 20
 """One seed in 20 uses real Ed25519 signatures and encoded messages."""
@@ -253,6 +256,8 @@ class Scenario:
     """The clients watch all keys and compact the history."""
     answer_ms_max: int | None = None
     """The maximum time of an operation. None: until the end of the run."""
+    late_answers_ms_max: int | None = None
+    """The maximum mean time of the second half of the operations. None: no limit."""
     leases: bool = False
     """One more client grants and renews leases (leases.py)."""
 
@@ -296,6 +301,8 @@ def derive(
     liars = _liars(
         Random(f"{seed}/liars"), budget[: liars_of(n, trust)], protocol, everywhere=bool(switches)
     )
+    goals = Random(f"{seed}/goals")
+    liars |= {m: goals.choice(sorted(GOALS)) for m in liars if goals.random() < GOALS_SHARE}
     series = _series(Random(f"{seed}/series"), n)
     if protocol == "raft" and not series:
         series = _interrupted(Random(f"{seed}/interrupted"), n)
@@ -345,6 +352,7 @@ def _liars(
     dice: Random, budget: list[int], protocol: Protocol, *, everywhere: bool
 ) -> dict[int, str]:
     names = sorted(LIARS_OF["pbft"] | LIARS_OF["raft"] if everywhere else LIARS_OF[protocol])
+    names = [name for name in names if name not in GOALS]
     return {m: dice.choice(names) for m in budget if dice.random() < 0.7}
 
 

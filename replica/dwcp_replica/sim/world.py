@@ -115,6 +115,11 @@ class World:
         self._cut.clear()
         self.narrow = False
 
+    def rtt_ms(self, one: str, other: str) -> int:
+        """The mean round trip between two machines."""
+        there, back = (self.links.get(pair, self.link) for pair in ((one, other), (other, one)))
+        return sum(link.delay_ms_min + link.delay_ms_max for link in (there, back)) // 2
+
     def deliver(self, pair: Pair, size: int, action: Action, *args: object) -> None:
         """Send a message.
 

@@ -1,0 +1,42 @@
+"""No liar reaches its goal, and honest leaders stay even if they are slow."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from dwcp.wire.records import Protocol
+from dwcp_replica.sim.goal_bugs import pursuing
+from dwcp_replica.sim.goals import GOALS, Dawdle
+from dwcp_replica.sim.run import Simulation
+from dwcp_replica.sim.world import Link, Machine
+from dwcp_replica.store.leader_judge import DEBT_MS_MIN
+
+both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+
+
+@both
+@pytest.mark.parametrize("goal", [goal for goal in GOALS if goal != "dawdle"])
+def test_a_client_is_served_well_despite_a_liar(goal: str, protocol: Protocol) -> None:
+    assert Simulation(pursuing(goal, protocol).scenario(1)).run().operations == 100
+
+
+@both
+def test_a_leader_that_delays_far_below_the_timeout_is_replaced(
+    protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Dawdle, "held_ms", 150)  # simulated links are slower than loopback
+    scenario = replace(pursuing("dawdle", protocol), operations=140).scenario(1)
+    simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
+    simulation.run()
+    assert simulation.hosts[1].core.standing().primary != 0
+
+
+@both
+def test_an_honest_leader_stays_if_all_disks_are_slow(protocol: Protocol) -> None:
+    setting = replace(pursuing("frame", protocol), liars={}, weather=Link(1, 2), operations=120)
+    scenario = replace(setting.scenario(1), late_answers_ms_max=None, timeout_ms=2000)
+    report = Simulation(replace(scenario, machines=(Machine(sync_ms=20),) * 4)).run()
+    assert report.virtual_ms > 1.5 * DEBT_MS_MIN
+    assert report.views == 1
