@@ -1,0 +1,70 @@
+"""A replica process with one of the simulator's liars patched in. benchmarks/liars.py starts it.
+
+python benchmarks/liar_process.py STRATEGY [the arguments of python -m dwcp_replica]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from dwcp_replica.__main__ import main
+from dwcp_replica.core.effects import Outbound
+from dwcp_replica.node.running_replica import RunningReplica
+from dwcp_replica.sim.goals import GOALS, ValidFlood
+from dwcp_replica.sim.liar import Context
+
+
+class RealTime:
+    """What a liar needs of the simulator's world, on the event loop."""
+
+    def after(self, delay_ms: int, action: Callable[..., None], *args: object) -> None:
+        """Call `action` after a delay."""
+        asyncio.get_running_loop().call_later(delay_ms / 1000, action, *args)
+
+
+def possess(member: Any, strategy: str) -> None:
+    """Put a liar between a running member's engine and its connections."""
+    liar = GOALS[strategy].liar(Context(member.genesis, member.me, member.signer, Random(0)))
+    send, receive = member.send, member._intake.receive
+    admit, entered = member.admission.admit, member._entered
+
+    def say(out: Outbound) -> None:
+        send([out])
+
+    def enter(event: Any) -> None:
+        entered(event)
+        liar.enter(member.record)
+
+    liar.possess(member.engine._core)
+    liar.join(say, member.engine.inbox.put, RealTime())  # type: ignore[arg-type]
+    member.send = lambda outbound: send(liar.send(outbound))
+    member._entered = enter
+    member._intake.receive = lambda sender, message, size_bytes: (
+        receive(sender, message, size_bytes) if liar.hear(sender, message) else None
+    )
+    member.admission.admit = lambda envelope, *more, **named: (
+        admit(envelope, *more, **named) if liar.take(envelope) else None
+    )
+    if not liar.replies():
+        member.admission.replies.deliver = member.admission.replies.deliver_shared = lambda *_: None
+
+
+def run(strategy: str, arguments: list[str]) -> int:
+    """Run a replica that lies. Returns its exit code."""
+    start_parts = RunningReplica.start_parts
+
+    def lying(member: RunningReplica, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
+        possess(member, strategy)
+        return start_parts(member, group)
+
+    RunningReplica.start_parts = lying  # type: ignore[method-assign,assignment]
+    ValidFlood.at_once = 250  # a real connection carries more than a simulated run can afford
+    return main(arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(run(sys.argv[1], sys.argv[2:]))

@@ -1,0 +1,144 @@
+"""What one lying member of four costs a client that writes one key after another.
+
+    .venv/bin/python benchmarks/liars.py --write
+    .venv/bin/python benchmarks/liars.py --seconds 10 --protocols raft --strategies stall frame
+
+Each cell is a new cluster of four processes with the default settings. The first cell of a protocol
+has one backup down. Exits with 1 if a liar leaves the client less than a third of those writes, or
+makes a write wait for more than five request timeouts. `--write` updates docs/reference/liars.md.
+All cells take about 17 minutes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+
+from dwcp import Client, errors
+from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp_replica.sim.goals import GOALS
+from dwcp_replica.sim.page import rewritten
+from replica.harness import Http, Operator, Place, Processes
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+PAGE: Final = ROOT / "docs" / "reference" / "liars.md"
+DOWN: Final = "down"
+SHARE_MIN: Final = 1 / 3
+WAIT_S_MAX: Final = 5 * Parameters().request_timeout_ms / 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """The writes that a client completed, its longest wait, and the cluster's state at the end."""
+
+    writes: int
+    longest_s: float
+    end: str
+
+
+class LyingPlace(Place):
+    """A member whose process has a liar patched in."""
+
+    strategy: str
+
+    def arguments(self) -> list[str]:
+        """The command line, with another program."""
+        python, _, _, *rest = super().arguments()
+        return [python, str(Path(__file__).with_name("liar_process.py")), self.strategy, *rest]
+
+
+async def write(client: Client, seconds: float) -> tuple[int, float]:
+    """Write for this long. Returns the writes completed in time, and the longest wait."""
+    writes, longest_s, end_s = 0, 0.0, time.monotonic() + seconds
+    while (began_s := time.monotonic()) < end_s:
+        with suppress(errors.DWCPError):
+            await client.put("key", "value", timeout_ms=int(2000 * WAIT_S_MAX))
+            writes += time.monotonic() <= end_s
+        longest_s = max(longest_s, time.monotonic() - began_s)
+    return writes, longest_s
+
+
+async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: float) -> Cell:
+    """Run one cluster. Its first member leads at the start."""
+    with Processes(folder) as cluster:
+        places = cluster.places
+        if strategy != DOWN:
+            number = 0 if GOALS[strategy].leads else 3
+            places[number] = liar = LyingPlace(**vars(places[number]))
+            liar.strategy = strategy
+        cluster.start_all()
+        async with Http() as http:
+            operator = Operator(http, [cluster.client])
+            operator.protocol = protocol
+            operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
+            genesis = await operator.bootstrap(places, Parameters())
+            before = await http.status(places[1])
+            if before["primary"] != places[0].name:
+                raise RuntimeError("another member took the lead at the start: run this again")
+            if strategy == DOWN:
+                cluster.kill(places[3])
+            async with Client.connect(genesis.record, cluster.client) as client:
+                writes, longest_s = await write(client, seconds)
+            after = await http.status(places[1])
+    kept = (after["epoch"], after["primary"]) == (before["epoch"], before["primary"])
+    return Cell(writes, longest_s, "kept" if kept else "replaced")
+
+
+def run(protocol: Protocol, strategy: str, seconds: float) -> Cell:
+    """Measure one cell in a temporary folder."""
+    with tempfile.TemporaryDirectory() as folder:
+        return asyncio.run(measure(Path(folder), protocol, strategy, seconds))
+
+
+def main() -> int:
+    """Measure, print the table, and return 1 if a mark was missed."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=60, help="for each cell")
+    parser.add_argument(
+        "--protocols", nargs="+", choices=("pbft", "raft"), default=["pbft", "raft"]
+    )
+    parser.add_argument("--strategies", nargs="+", choices=list(GOALS), default=list(GOALS))
+    parser.add_argument("--write", action="store_true", help=f"update {PAGE.name}")
+    options = parser.parse_args()
+    rows = [
+        "| protocol | member | writes | share | longest wait | first leader | marks |",
+        "|---|---|---:|---:|---:|---|---|",
+    ]
+    print(*rows, sep="\n")
+    all_met = True
+    for protocol in options.protocols:
+        down = run(protocol, DOWN, options.seconds)
+        for strategy in (DOWN, *options.strategies):
+            cell = down if strategy == DOWN else run(protocol, strategy, options.seconds)
+            share = cell.writes / max(1, down.writes)
+            is_met = share >= SHARE_MIN and cell.longest_s <= WAIT_S_MAX
+            all_met &= is_met
+            rows.append(
+                f"| {protocol} | {strategy} | {cell.writes:,} | {share:.0%} | "
+                f"{cell.longest_s:.2f} s | {cell.end} | {'met' if is_met else '**missed**'} |"
+            )
+            print(rows[-1], flush=True)
+    if options.write:
+        git = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
+        commit = subprocess.run(git, check=True, capture_output=True, text=True).stdout.strip()
+        head = (
+            f"{options.seconds:g} s for each row, at commit {commit}. All members and the client "
+            f"share {os.cpu_count()} cores; the load average was {os.getloadavg()[2]:.1f}."
+        )
+        PAGE.write_text(rewritten(PAGE.read_text(), "liars", "\n".join((head, "", *rows))))
+    return 0 if all_met else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
