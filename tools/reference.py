@@ -40,6 +40,7 @@ ADVICE: Final = {
     failures.TTL_TOO_LARGE: "Use a shorter time to live.",
     failures.CORRUPT: "Find out who raised the CORRUPT alarm, then run `etcdctl alarm disarm`.",
     failures.OVER_BUDGET: "See the [budget of an operation](../concepts/store.md#limits).",
+    failures.INTERNAL: "Don't repeat it. See the [alert](../how-to/alerts.md#dwcpinternalerror).",
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
     failures.ACCOUNTS_CHANGED: "Try again.",

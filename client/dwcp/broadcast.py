@@ -318,8 +318,9 @@ class Streams:
                         subscriber.fail(failure)
                     else:
                         self.add(subscriber)
-            case Denied(_, message):
-                self._denied(stream, message)
+            case Denied(_, message, is_internal):
+                code = errors.INTERNAL if is_internal else errors.PERMISSION_DENIED
+                self._denied(stream, errors.Refused(code, f"{message:.500}"))
 
     # --- inside ------------------------------------------------------------------------------
 
@@ -389,9 +390,8 @@ class Streams:
         if self._streams.pop(stream.number, None) is not None:
             self._core.remove(stream.number)
 
-    def _denied(self, stream: Stream, message: str) -> None:
+    def _denied(self, stream: Stream, refused: errors.Refused) -> None:
         """Fail the watches of exactly this range. The others may still read their part."""
-        refused = errors.Refused(errors.PERMISSION_DENIED, f"{message:.500}")
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
         self._too_wide |= all((s.interest.key, s.interest.range_end) != whole for s in subscribers)

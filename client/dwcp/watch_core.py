@@ -81,10 +81,11 @@ class Cancelled(Struct, frozen=True):
 
 
 class Denied(Struct, frozen=True):
-    """f+1 members deny this client access to the watched keys."""
+    """f+1 members refuse the watch. Unless `is_internal`, the client may not read its keys."""
 
     watch: int
     message: str
+    is_internal: bool = False
 
 
 class WatchOutput(Struct):
@@ -361,7 +362,7 @@ class WatchCore:
         claims.denied = message.message or message.reason
         members = len(watch.claims)
         if sum(bool(c.denied) for c in watch.claims.values()) >= members - self._checker.f:
-            self._out.news.append(Denied(watch.number, claims.denied))
+            self._out.news.append(Denied(watch.number, claims.denied, message.reason == "internal"))
             self.remove(watch.number)
 
     def _take(self, watch: _Watch, member: int, claims: _Claims, page: Page) -> None:

@@ -125,7 +125,7 @@ class LoopbackMember:
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         self.pulls.leave(answer)
 
-    def denied(self, request: bytes) -> Rejected:
+    def denied(self, request: bytes, _failure: object) -> Rejected:
         unsigned = Rejected(request, "permission", "permission denied", 0, self.me, bytes(64))
         members = self.cluster.members
         return signed_refusal(unsigned, members.scope, members.signers[self.me], bytes(64))

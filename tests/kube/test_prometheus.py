@@ -33,6 +33,7 @@ RAISED_BY = {
     "DWCPMemberMuted": {"dwcp_muted": "0 1 0 0"},
     "DWCPMemberIll": {"dwcp_ready": "1 1 1 1", "dwcp_healthy": "1 1 1 0"},
     "DWCPDiskFull": {"dwcp_disk_full": "0 0 1 0"},
+    "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
     "DWCPViewChanges": {"dwcp_view_changes_total": "+1 +1 +1 +1"},
 }
 """For each alert, the series of the four members. +1 means an increase of one per minute."""

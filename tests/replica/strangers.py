@@ -73,6 +73,7 @@ from dwcp_replica.node.read_queue import read_query
 from dwcp_replica.node.rekey import key_refusal
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store import KeyStore, RefusalReason, Store
+from dwcp_replica.store.failed_steps import reraise
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.watch_events import read_page
 from replica.core.conversation import Conversation
@@ -198,7 +199,7 @@ class SignedBodies:
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis
-        self._stores = [Store(genesis), Store(genesis)]
+        self._stores = [_strict(genesis), _strict(genesis)]
         self._index = 0
 
     def take(self, body: bytes) -> str:
@@ -246,7 +247,7 @@ class SignedQuestions:
 
     def __init__(self, genesis: EpochRecord) -> None:
         self._genesis = genesis
-        self._stores = [Store(genesis), Store(genesis)]
+        self._stores = [_strict(genesis), _strict(genesis)]
         self._digest = self._stores[0].digest()
 
     def take(self, body: bytes) -> str:
@@ -710,3 +711,9 @@ def refused_or(take: Callable[[bytes], str]) -> Callable[[bytes], str]:
             return "undecodable" if "malformed" in str(refused) else "refused"
 
     return taken
+
+
+def _strict(genesis: EpochRecord) -> Store:
+    store = Store(genesis)
+    store.on_error = reraise
+    return store

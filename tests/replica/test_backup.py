@@ -41,11 +41,14 @@ def permit(admin: Ed25519Signer, genesis: SignedGenesis, *, lasts_ms: int = 60_0
     return base64.b64encode(signed).decode()
 
 
-async def take(cluster: Tasks, place: Place, admin: Ed25519Signer | None = None) -> bytes:
+async def take(
+    cluster: Tasks, place: Place, admin: Ed25519Signer | None = None, after: int | None = None
+) -> bytes:
     genesis = cluster.running[place.name].genesis()
     assert genesis is not None
     shown = permit(admin or cluster.operator.admin, genesis)
-    code, body, _ = await cluster.http.call("GET", f"{place.url}/dwcp/v1/backup", DWCP_Permit=shown)
+    url = f"{place.url}/dwcp/v1/backup" + ("" if after is None else f"?after={after}")
+    code, body, _ = await cluster.http.call("GET", url, DWCP_Permit=shown)
     assert code == 200, body
     return body
 

@@ -92,8 +92,17 @@ class Volumes:
         replay = Replay(genesis.hash(), out=out)
         machine = load_machine(os.environ.get("DWCP_MACHINE"))
         with closing(backup_of(volume, genesis, machine)) as parts:
+            log: list[BackupPart] = []
             for part in parts:
-                self._use(replay, part)
+                if log or isinstance(part, BackupEntries):
+                    log.append(part)
+                else:
+                    replay.take_part(part)
+        for entry in (e for part in log if isinstance(part, BackupEntries) for e in part.entries):
+            if self.until is None or entry.header.index <= self.until:
+                replay.importer.foresee(entry)
+        for part in log:
+            self._use(replay, part)
         if self.until is not None and replay.index > self.until:
             raise BackupError(f"its oldest state already contains entry {replay.index}")
         return replay.finish()
@@ -110,6 +119,7 @@ class Volumes:
             try:
                 with _time_limit(self.entry_s_max):
                     replay.take_part(part)
+                    replay.importer.flush()
             except _Overtime:
                 raise _StuckError(index, f"takes longer than {self.entry_s_max:g} s") from None
             except (MemoryError, RecursionError) as error:

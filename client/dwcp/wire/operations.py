@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp.wire.failed_steps import FailureReport, FailureReported
 from dwcp.wire.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
@@ -272,8 +273,8 @@ KeyOperation = (
     | FrontierGetRequest
 )
 """Operations that the key-value store executes."""
-MemberOperation = NetworkReport | FrontierVote | LeaseVote
-MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote})
+MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport
+MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport})
 """Operations that only members send, each alone in its envelope and without a session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | ModeSetRequest | MemberOperation
 
@@ -430,7 +431,7 @@ class Failure(Struct, frozen=True, array_like=True, tag="failure"):
     """The operation was refused and changed nothing. `code` is a gRPC status code, used as in etcd.
 
     3 invalid argument, 5 not found, 7 permission denied, 8 resource exhausted, 9 failed
-    precondition, 11 out of range, 12 not implemented.
+    precondition, 11 out of range, 12 not implemented, 13 internal (a bug in DWCP).
     """
 
     code: Annotated[int, Meta(ge=1, le=16)]
@@ -489,6 +490,7 @@ Result = (
     | NetworkReported
     | FrontierVoted
     | LeaseVoted
+    | FailureReported
     | Failure
     | Deferred
     | Dropped

@@ -32,6 +32,7 @@ PARTS: Final = {
     "farewells": Part("closing the connections of former members"),
     "proofs": Part("keeping the proofs against members after their replacement"),
     "answers": Part("answering clients' requests"),
+    "failures": Part("reporting operations that failed because of a bug"),
     "reads": Part("answering reads beside the log"),
     "watches": Part("telling clients about changes"),
     "documents": Part("storing and synchronizing documents"),

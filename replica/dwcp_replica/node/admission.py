@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp.errors import INTERNAL
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -20,6 +21,7 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     signed_refusal,
 )
+from dwcp.wire.operations import Failure
 from dwcp.wire.query import (
     Query,
     QueryBody,
@@ -271,10 +273,10 @@ class Admission:
         unsigned = Busy(request, RETRY_AFTER_MS, self._epoch, self.me, bytes(SIGNATURE_BYTES))
         return signed_refusal(unsigned, self._scope, self._signer, envelope_sig)
 
-    def _denied(self, request: bytes) -> Rejected:
-        self._metrics.rejected.labels("permission").inc()
-        message = "etcdserver: permission denied"
-        return self._rejected(request, bytes(SIGNATURE_BYTES), "permission", message)
+    def _denied(self, request: bytes, failure: Failure) -> Rejected:
+        reason = "internal" if failure.code == INTERNAL else "permission"
+        self._metrics.rejected.labels(reason).inc()
+        return self._rejected(request, bytes(SIGNATURE_BYTES), reason, failure.message)
 
     def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page | Busy:
         unsigned = bytes(SIGNATURE_BYTES)

@@ -530,6 +530,8 @@ class Engine:
         reads.
         """
         since_s = time.monotonic()
+        for later in entries[1:]:
+            self._store.foresee(later, self._core.record_of(later.header.epoch))
         for entry in entries:
             index = entry.header.index
             self._enter(entry.header.epoch)

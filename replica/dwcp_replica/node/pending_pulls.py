@@ -13,14 +13,16 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
-from dwcp_replica.store import Store
+from dwcp_replica.store import Store, failures
 from dwcp_replica.store.watch_events import PulledEvents, covers, is_news, read_page, trimmed
 
 PROGRESS_S: Final = 5.0
@@ -60,7 +62,7 @@ class PendingPulls:
         self,
         store: Store,
         sign: Callable[[bytes, PulledEvents, bytes], Page | Busy],
-        deny: Callable[[bytes], Rejected],
+        deny: Callable[[bytes, Failure], Rejected],
     ) -> None:
         self._store = store
         self._sign = sign
@@ -104,7 +106,7 @@ class PendingPulls:
 
     def catch_up(self) -> None:
         """Schedule the matching of new revisions against the waiting pulls."""
-        if self._waiting and self._store.revision != self._seen_revision:
+        if self._arrived or (self._waiting and self._store.revision != self._seen_revision):
             self._filled.set()
 
     async def run(self) -> None:
@@ -200,23 +202,34 @@ class PendingPulls:
         pull = waiting.pull
         access = self._store.key_store.access
         if not access.may_read(waiting.client, pull.key, pull.range_end):
-            self._drop((waiting.answer, waiting.pull.watch))
-            waiting.answer(self._deny(waiting.request))
+            self._refuse(waiting, failures.PERMISSION_DENIED)
             return
-        seen = read_page(
+        certain = self._store.failed.certain_revision
+        read = partial(
+            read_page,
             self._store.key_store.keys,
             pull,
             bytes_max=PAGE_BYTES_MAX,
             events_max=PAGE_EVENTS_MAX,
             quiet=waiting.quiet,
             budget=PAGE_BUDGET,
+            newest=certain,
         )
+        if (seen := self._store.guarded(read)) is None:
+            self._refuse(waiting, failures.INTERNAL)
+            return
+        if certain is not None:
+            self._arrived.append(waiting)  # look at the later revisions when they are certain
         if not is_news(pull, seen) and time.monotonic() - waiting.since_s < PROGRESS_S:
             waiting.quiet = seen.upto
             waiting.pull = pull if pull.resumes else replace(pull, resumes=True)
             return
         self._drop((waiting.answer, waiting.pull.watch))
         waiting.answer(self._sign(waiting.request, seen, encode_events(seen.events)))
+
+    def _refuse(self, waiting: _Waiting, failure: Failure) -> None:
+        self._drop((waiting.answer, waiting.pull.watch))
+        waiting.answer(self._deny(waiting.request, failure))
 
     def _drop(self, place: tuple[Answering, int]) -> None:
         waiting = self._waiting.pop(place, None)

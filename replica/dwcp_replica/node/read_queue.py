@@ -101,8 +101,8 @@ class ReadQueue:
 
     def _serve(self, waiting: _Waiting) -> None:
         self.leave(waiting.query)
-        if self._store.target is not None:
-            return  # a state transfer has started meanwhile: the client asks elsewhere
+        if self._store.target is not None or self._store.failed.state.pending:
+            return  # this has changed since the query was admitted: the client asks elsewhere
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)
 

@@ -61,6 +61,7 @@ from dwcp_replica.node.config import LOG_BYTES_MIN, USUAL, Address, Feature
 from dwcp_replica.node.document_thread import DocumentThread
 from dwcp_replica.node.documents import MemberDocuments
 from dwcp_replica.node.engine import Engine
+from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import Pulse
 from dwcp_replica.node.hooks import HookMaker, OutboundHook, ReplyHook
 from dwcp_replica.node.intake import Intake
@@ -161,11 +162,17 @@ class RunningReplica:
             supervisor=self.supervisor,
             rtt_ms=lambda: self.modes.quorum_rtt_ms,
         )
-        self._answer = self.supervisor.guard("answers", self.admission.executed)
+        self._set_up_answers()
         self._set_up_documents(found, signer)
         self._set_up_network(found, signer, features)
         self._set_up_proofs()
         self._lease_voter = LeaseVoter(genesis.hash(), found.core, store)
+
+    def _set_up_answers(self) -> None:
+        self._answer = self.supervisor.guard("answers", self.admission.executed)
+        self._failures = FailureReporter(
+            self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
+        )
 
     def _set_up_proofs(self) -> None:
         """Load the saved proofs, and add those that reached only the log before a crash."""
@@ -240,6 +247,7 @@ class RunningReplica:
             ("signatures", self._gate.run),
             ("connections", self.mesh.dialer.run),
             ("farewells", self.mesh.dismiss),
+            ("failures", self._failures.run),
             ("reads", self.admission.reads.run),
             ("watches", self.admission.pulls.run),
             ("documents", self.documents.run),
@@ -294,6 +302,8 @@ class RunningReplica:
         """
         executed = self.store.applied_index - self.store.in_entry
         if self.mute is not None or self.store.target is not None or executed < self._read_from:
+            return False
+        if self.store.failed.state.pending:
             return False
         return self.engine.standing.shows_newest(executed) or may_be_old(reads)
 
@@ -449,7 +459,7 @@ class RunningReplica:
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these."""
         self.advanced()  # first, so that the events and the answers leave in one write
-        self._answer(outcomes)
+        self._answer(self._failures.certain(outcomes))
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)
             record(outcomes, self.record.protocol, self.engine.view)
@@ -457,7 +467,8 @@ class RunningReplica:
             self.supervisor.guard("documents", self.documents.deliver)(request)
 
     def advanced(self) -> None:
-        """Notify the watches."""
+        """Notify the watches, and report steps that have failed."""
+        self._failures.catch_up()
         self.admission.pulls.catch_up()
 
     def publish(self, events: list[Event]) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH
-from dwcp_replica.core.effects import Record
+from dwcp_replica.core.effects import EntryRecord, Record
 from dwcp_replica.core.epochs.keyring import Keys
 from dwcp_replica.core.replica import Replica
 from dwcp_replica.core.restore import OwnState
@@ -106,6 +106,9 @@ def recover(
         is_settled=store.is_settled,
     )
     checkpoints.stable(core.stable_index)
+    for record in records:
+        if isinstance(record, EntryRecord):
+            store.foresee(record.entry, core.record_of(record.entry.header.epoch))
     return Recovered(
         core, verifier, journal, writable, state, store, checkpoints, damage, mute, keys
     )

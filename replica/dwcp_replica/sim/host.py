@@ -72,6 +72,7 @@ from dwcp_replica.sim.process import Process
 from dwcp_replica.sim.world import Machine, World
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.failed_steps import reraise
 from dwcp_replica.store.leader_judge import LeaderJudge
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
@@ -173,6 +174,7 @@ class Host:
         self.incarnation += 1
         self.records = MemoryRecords(self.committed)
         self.store = Store(self.genesis, limits.STORE, self.records)
+        self.store.on_error = reraise  # in a simulation, a bug in the store is a finding
         self.checkpoints = CheckpointStore(self.store)
         self._admission = AdmissionRules(self.store)
         self._judge = LeaderJudge(lambda: self.disk.busy_ms, self._quorum_rtt_ms)

@@ -75,6 +75,8 @@ class AdmissionRules:
     ) -> Outcome | Refusal | Verdict:
         """Return the known answer to an envelope with a valid signature, or whether to submit."""
         known = self._store.lookup(envelope, body)
+        if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
+            return Verdict.SUBMITTED  # its answer waits for the members' failure reports
         if known is not None:
             return known
         request = envelope.digest()

@@ -11,6 +11,7 @@ deleted, because signatures for the old cluster are not valid in the new one.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -35,6 +36,7 @@ from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.core.certificates import Membership
 from dwcp_replica.core.outline import Outline
 from dwcp_replica.core.trie import ABSENT, child_hashes, child_place, entries_of, is_leaf
+from dwcp_replica.store.failed_steps import FAILED, OverruledError
 from dwcp_replica.store.machine import StateMachine
 from dwcp_replica.store.records import StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
@@ -42,6 +44,9 @@ from dwcp_replica.store.store import ROOT, Root, Store
 PART_BYTES: Final = 1024 * 1024
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
+AHEAD_ENTRIES_MAX: Final = 1024
+AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
+"""How far a restore looks ahead for reports that an operation has failed (failed_steps.py)."""
 SESSIONS: Final = b"\x01"
 SESSIONS_END: Final = b"\x03"
 """Records of sessions and of their stored answers (see store.py)."""
@@ -139,6 +144,8 @@ class Importer:
         self._top = ZERO_HASH
         self._index = 0
         self._cut: tuple[int, bytes] | None = None
+        self._ahead: deque[Entry] = deque()
+        self._ahead_bytes = 0
         self._unsaved_bytes = 0
         self.origin: Origin | None = None
         self.count = 0
@@ -147,12 +154,12 @@ class Importer:
     @property
     def index(self) -> int:
         """The index of the last entry that was executed."""
-        return self._whole().applied_index
+        return self.flush().applied_index
 
     @property
     def stamp_ms(self) -> int:
         """The agreed time of that entry, in Unix milliseconds."""
-        return self._whole().stamp_ms
+        return self.flush().stamp_ms
 
     @property
     def checkpoint(self) -> Certificate | None:
@@ -180,16 +187,21 @@ class Importer:
                 self._take_records(pairs)
             case BackupEntries(entries):
                 for entry in entries:
-                    self._apply(entry)
+                    self._queue(entry)
             case BackupEpochs(records):
                 self._take_epochs(records)
             case BackupLinks(headers):
-                self._whole()
+                self.flush()
                 self._cut = self._cut or (self._index, self._top)
                 for header in headers:
                     self._link(header)
             case BackupEnd():
                 self._end(part)
+
+    def foresee(self, entry: Entry) -> None:
+        """Show an entry that `take` will get later. Raises BackupFaultError."""
+        batch_of(entry)
+        self._whole().foresee(entry, self.record(entry.header.epoch))
 
     def settle(self, genesis: EpochRecord) -> None:
         """Make this the initial state of the cluster with this genesis, and save it."""
@@ -316,18 +328,36 @@ class Importer:
             raise BackupFaultError(f"entry {header.index} does not follow entry {self._index}")
         self._top, self._index = header.hash(), header.index
 
-    def _apply(self, entry: Entry) -> None:
+    def _queue(self, entry: Entry) -> None:
+        self.foresee(entry)
+        self._ahead.append(entry)
+        self._ahead_bytes += len(entry.body)
+        while len(self._ahead) > AHEAD_ENTRIES_MAX or self._ahead_bytes > AHEAD_BYTES_MAX:
+            self._apply_next()
+
+    def flush(self) -> Store:
+        """Execute the entries that `take` has held back. Raises BackupFaultError."""
+        while self._ahead:
+            self._apply_next()
+        return self._whole()
+
+    def _apply_next(self) -> None:
+        entry = self._ahead.popleft()
+        self._ahead_bytes -= len(entry.body)
         store, header = self._whole(), entry.header
         if self._cut is not None:
             raise BackupFaultError("the backup's parts are not in order")
         self._link(header)
         if header.epoch != store.record.epoch:
             store.enter(self.record(header.epoch))  # each epoch has its own clients and members
-        store.apply(header.index, batch_of(entry))
+        try:
+            store.apply(header.index, batch_of(entry))
+        except OverruledError as error:
+            raise BackupFaultError(f"{error}: use the version that made the backup") from None
 
     def prove(self, end: BackupEnd) -> None:
         """Check that all entries so far are final. More may follow. Raises BackupFaultError."""
-        self._whole()
+        self.flush()
         if end.certificate is not None:
             header = end.certificate.header
             membership = self._membership(header.epoch)
@@ -344,10 +374,17 @@ class Importer:
         assert self._chain is not None, "begun"
         store, record = self._whole(), self._chain.current
         index, top = self._cut or (self._index, self._top)
+        if pending := store.failed.state.pending:  # it may have been acknowledged
+            raise BackupFaultError(
+                f"a part of entry {pending[0][0][0]} fails here, and the backup does not show that "
+                "it failed on the members: use a later backup or another version, or end the "
+                "backup before this entry"
+            )
         self.revision = store.revision
         store.digest()  # this also writes everything to the records that was still in memory
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:
             self._records.remove(key)
+        self._records.remove(FAILED)
         state = self._rewrite(ZERO_HASH)
         self.origin = Origin(
             self._chain.genesis.hash(), record.epoch, record.hash(), index, top, state

@@ -26,6 +26,9 @@ OVER_BUDGET: Final = Failure(
     "the operation reads or writes too many keys or bytes, and changed nothing: use a limit or a "
     "narrower range, or split the transaction",
 )
+INTERNAL: Final = Failure(
+    13, "internal error: the operation failed because of a bug, and changed nothing"
+)
 KEY_TOO_LONG: Final = Failure(3, f"a key has at most {MAX_KEY_BYTES} bytes: use a shorter one")
 ACCOUNTS_TOO_LARGE: Final = Failure(8, "users and roles would take more than 1 MiB")
 ACCOUNTS_CHANGED: Final = Failure(ABORTED, "users or roles were changed at the same time")

@@ -162,7 +162,7 @@ class KeyStore:
     ) -> int:
         """Execute the plain puts from `operations[start]` on, faster than `execute`.
 
-        Returns their number. Together they cost at most `budget`.
+        Returns their number. Together they cost at most `budget`. An exception undoes them all.
 
         Each gives an empty PutResponse, which does not count towards the size of the answer.
         """
@@ -172,10 +172,19 @@ class KeyStore:
         run: Iterable[Operation] = map(operations.__getitem__, range(start, len(operations)))
         if entry is not None:
             run = takewhile(lambda one: self._may_put(client, one), run)
-        return self.keys.put_run(run, min(budget, self._limits.operation_budget))
+        self.mark()
+        try:
+            done = self.keys.put_run(run, min(budget, self._limits.operation_budget))
+        except Exception:
+            self.undo()
+            raise
+        self.keep()
+        return done
 
     def _may_put(self, client: bytes, operation: Operation) -> bool:
-        return isinstance(operation, PutRequest) and self.access.refusal(client, operation) is None
+        if type(operation) is not PutRequest or operation.lease:
+            return False
+        return self.access.refusal(client, operation) is None
 
     def execute(
         self,
@@ -198,7 +207,7 @@ class KeyStore:
             result, size_bytes = self._metered(operation, answer_bytes_max, client)
         except OverBudgetError:
             result, size_bytes = failures.OVER_BUDGET, 0
-        except BaseException:
+        except Exception:
             self.undo()
             raise
         finally:

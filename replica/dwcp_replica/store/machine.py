@@ -29,6 +29,7 @@ import msgspec
 
 from dwcp.wire.operations import Failure
 from dwcp_replica.store.records import Records, Section
+from dwcp_replica.store.undo import UndoRecords
 
 Piece = tuple[bytes, bytes]
 """A part of a state: a key of 1 to 479 bytes, and a value of at most 8 MiB."""
@@ -66,7 +67,7 @@ class StateMachine(Protocol):
     def apply(self, command: bytes, moment: Moment) -> bytes:
         """Execute a command and return its answer. Raises CommandRefusedError.
 
-        Any other exception stops the replica, because it cannot know what has changed.
+        After any other exception, the command is undone and answered with `Internal`.
         """
         ...
 
@@ -123,6 +124,8 @@ class RecordsMachine:
 _ABOUT: Final = b"\x03"
 _PIECES: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
+UNSAVED_COMMANDS_MAX: Final = 4096
+"""A `StateMachine` is saved after this many commands, because undoing one repeats the others."""
 
 
 class RestoreFaultError(Exception):
@@ -136,18 +139,68 @@ class Embedded:
         self._machine = machine
         self._name = type(machine).__qualname__
         self._records = records
-        self._section = Section(records, _PIECES)
+        self._undoable = UndoRecords(records)
+        self._section = Section(self._undoable, _PIECES)
+        self._has_records = isinstance(machine, RecordsMachine)
+        self._initial = () if self._has_records else tuple(machine.snapshot())
+        self._unsaved: list[tuple[bytes, Moment]] = []
+        self._marks: list[int] = []
 
     def apply(self, command: bytes, moment: Moment) -> bytes | Failure:
-        """Execute a command. Returns the answer, or why the command was refused."""
+        """Execute a command. Returns the answer, or why the command was refused.
+
+        After an exception, nothing has changed.
+        """
+        self.mark()
+        self._unsaved.append((command, moment))
         try:
-            return self._machine.apply(command, moment)
+            answer = self._apply(command, moment)
+        except Exception:
+            self.undo()
+            raise
+        self.keep()
+        return answer
+
+    def _apply(self, command: bytes, moment: Moment) -> bytes | Failure:
+        try:
+            answer = self._machine.apply(command, moment)
         except CommandRefusedError as refused:
             return Failure(refused.code, str(refused))
+        assert isinstance(answer, bytes | bytearray), f"{self._name}.apply must return bytes"
+        return answer
+
+    def mark(self) -> None:
+        """Start changes that `keep` or `undo` must end. Marks nest."""
+        self._undoable.mark()
+        self._marks.append(len(self._unsaved))
+
+    def keep(self) -> None:
+        """Keep the changes since the last `mark`."""
+        self._undoable.keep()
+        self._marks.pop()
+        if not self._marks and self._has_records:
+            self._unsaved.clear()
+        elif not self._marks and len(self._unsaved) >= UNSAVED_COMMANDS_MAX:
+            self.save()
+
+    def undo(self) -> None:
+        """Undo the commands since the last `mark`, also in the machine's memory."""
+        self._undoable.undo()
+        if (kept := self._marks.pop()) == len(self._unsaved):
+            return
+        del self._unsaved[kept:]
+        if isinstance(self._machine, RecordsMachine):
+            self._machine.loaded()
+            return
+        is_saved = self._records.get(_ABOUT) is not None
+        self._machine.restore(self._section.scan() if is_saved else self._initial)
+        for command, moment in self._unsaved:
+            self._apply(command, moment)
 
     def save(self) -> None:
         """Write a state that the machine keeps elsewhere into the records."""
         state = b""
+        self._unsaved.clear()
         if not isinstance(self._machine, RecordsMachine):
             pieces = dict(self._machine.snapshot())
             for key in [key for key, _ in self._section.scan() if key not in pieces]:
@@ -164,6 +217,7 @@ class Embedded:
         """Restore the machine's state from the records. Raises RestoreFaultError."""
         machine, about = self._machine, self._records.get(_ABOUT)
         name, state = self._name, b""
+        self._unsaved.clear()
         if about is not None:
             name, state = msgspec.msgpack.decode(about, type=tuple[str, bytes])
         if name != self._name:

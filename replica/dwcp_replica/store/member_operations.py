@@ -1,4 +1,4 @@
-"""Operations that members themselves put into the log: network reports and votes.
+"""Operations that members themselves put into the log: reports and votes.
 
 A member sends each of them alone in an envelope, in session 0, signed with its identity key. It is
 then ordered like a client's request, so a primary cannot ignore it for long.
@@ -9,12 +9,14 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.failed_steps import FailureReport, FailureReported
 from dwcp.wire.frontiers import FrontierVote, FrontierVoted
 from dwcp.wire.leases import LeaseVote, LeaseVoted
 from dwcp.wire.modes import NetworkReported
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
+from dwcp_replica.store.failed_steps import FailedSteps
 from dwcp_replica.store.frontiers import FrontierTable
 from dwcp_replica.store.leases import Leases
 from dwcp_replica.store.modes import ModeTable
@@ -31,7 +33,10 @@ def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) 
 class MemberOperations:
     """Executes the operations of members."""
 
-    def __init__(self, modes: ModeTable, frontiers: FrontierTable, leases: Leases) -> None:
+    def __init__(
+        self, modes: ModeTable, frontiers: FrontierTable, leases: Leases, failed: FailedSteps
+    ) -> None:
+        self._failed = failed
         self._modes = modes
         self._frontiers = frontiers
         self._leases = leases
@@ -48,6 +53,8 @@ class MemberOperations:
         operation = body.operations[0]
         if isinstance(operation, LeaseVote):
             failure = self._leases.stale(envelope.client, operation)
+        elif isinstance(operation, FailureReport):
+            failure = self._failed.stale(envelope.client, operation)
         elif isinstance(operation, FrontierVote):
             failure = self._frontiers.stale(envelope.client, operation)
         else:
@@ -56,11 +63,13 @@ class MemberOperations:
 
     def take(
         self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, index: int, now_ms: int
-    ) -> NetworkReported | FrontierVoted | LeaseVoted | Failure:
-        """Execute an operation that passed `check`."""
+    ) -> NetworkReported | FrontierVoted | LeaseVoted | FailureReported | Failure:
+        """Execute an operation that passed `check`. Raises OverruledError."""
         operation = body.operations[0]
         if isinstance(operation, LeaseVote):
             return self._leases.vote(envelope.client, operation)
+        if isinstance(operation, FailureReport):
+            return self._failed.take(envelope.client, operation, record)
         if isinstance(operation, FrontierVote):
             return self._frontiers.vote(envelope.client, operation, record)
         return self._modes.take(envelope, body, index, now_ms)

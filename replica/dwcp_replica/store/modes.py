@@ -260,8 +260,13 @@ class ModeTable:
             return Failure(9, "the cluster is pinned to its first mode: it never switches")
         if request.mode is not None:
             return Failure(9, "a mode is held by the admin's order: use dwcp admin force-mode")
-        self._remember(force(self._decision(), None))
-        self._decide(index, now_ms)
+        before = self.state
+        try:
+            self._remember(force(self._decision(), None))
+            self._decide(index, now_ms)
+        except Exception:
+            self.state = before  # the envelope's other operations stay
+            raise
         return ModeSetResponse(self.mode.value, request.mode)
 
     def _decision(self) -> Decision:

@@ -32,7 +32,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
@@ -175,6 +175,13 @@ class Sessions:
     def __init__(self, limits: SessionLimits) -> None:
         self.next_number = 1
         self._limits = limits
+        self._changed: dict[bytes, None] = {}
+        self._before: dict[int, tuple[Session, bool] | None] = {}
+        """The sessions that changed since `mark`, as they were, and whether they were closed."""
+        self._number_before = 1
+        self._clear()
+
+    def _clear(self) -> None:
         self._open: OrderedDict[int, Session] = OrderedDict()
         """By session number. The session that was idle for the longest time comes first."""
         self._closed: dict[int, Session] = {}
@@ -183,7 +190,23 @@ class Sessions:
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
         self._open_count: dict[bytes, int] = {}
         self._closed_count: dict[bytes, int] = {}
-        self._changed: dict[bytes, None] = {}
+
+    def mark(self) -> None:
+        """Set the point to which `undo` goes back."""
+        self._before.clear()
+        self._number_before = self.next_number
+
+    def undo(self) -> None:
+        """Undo the changes since `mark`, even if they were interrupted."""
+        self.next_number = self._number_before
+        if self._before:
+            now = {number: (one, False) for number, one in self._open.items()}
+            now |= {number: (one, True) for number, one in self._closed.items()}
+            self._arrange([pair for pair in (now | self._before).values() if pair is not None])
+
+    def _will_change(self, session: Session) -> None:
+        copy = replace(session, replies=session.replies.copy())
+        self._before.setdefault(session.number, (copy, session.number in self._closed))
 
     # --- decisions -------------------------------------------------------------------------
 
@@ -265,9 +288,11 @@ class Sessions:
             if stamp_ms - session.active_ms <= self._limits.idle_ms:
                 break
             assert stamp_ms - session.time_ms > self._limits.open_tolerance_ms, "nonce still valid"
+            self._will_change(session)
             self._remove_open(session)
             self._forget(session)
         while self._closed_until and self._closed_until[0][0] < stamp_ms:
+            self._will_change(self._closed[self._closed_until[0][1]])
             _, number = heapq.heappop(self._closed_until)
             session = self._closed.pop(number)
             _add(self._closed_count, session.client, -1)
@@ -286,6 +311,7 @@ class Sessions:
             active_ms=stamp_ms,
         )
         assert (client, operation.nonce) not in self._by_nonce, "a nonce opens one session"
+        self._before.setdefault(session.number, None)
         self.next_number += 1
         self._open[session.number] = session
         self._by_nonce[(client, operation.nonce)] = session
@@ -295,6 +321,7 @@ class Sessions:
     def record(self, fresh: Fresh, body: EnvelopeBody, reply: StoredReply, stamp_ms: int) -> None:
         """Store the answer to an executed request, and delete acknowledged answers."""
         session = fresh.session
+        self._will_change(session)
         assert reply.results is not None, "a new reply has results"
         assert body.sequence not in session.replies, "an envelope executes once"
         for sequence in range(session.low + 1, session.low_after(body.acked) + 1):
@@ -314,6 +341,7 @@ class Sessions:
     def close(self, fresh: Fresh, body: EnvelopeBody, reply: StoredReply) -> None:
         """Close a session. `reply` is the answer to the request that closed it."""
         session = fresh.session
+        self._will_change(session)
         self._remove_open(session)
         assert reply.results is not None, "a new reply has results"
         if len(reply.results) <= self._limits.closing_reply_bytes:
@@ -397,6 +425,11 @@ class Sessions:
             reply = msgspec.msgpack.decode(value, type=StoredReply)
             session.replies[int.from_bytes(key[9:], "big")] = reply
             session.kept_bytes += len(reply.results or b"")
+        self._arrange(found)
+
+    def _arrange(self, found: list[tuple[Session, bool]]) -> None:
+        """Replace all sessions. Each comes with whether it is closed."""
+        self._clear()
         # Sessions with equal times expire together, so their order doesn't matter.
         for session, is_closed in sorted(found, key=lambda pair: pair[0].active_ms):
             self._by_nonce[(session.client, session.nonce)] = session

@@ -8,30 +8,38 @@ this program:
   that differs between Python versions. A field that is added to an operation later must be optional
   here.
 
+Execution is total: if a step raises an exception, the step is undone and the others go on. See
+failed_steps.py.
+
 The whole state is in `Records`. The first byte of a key is the kind of record:
 
     00  index, agreed time and counters      03  which machine a user embeds
     01  a session                            04  the state of that machine
     02  a stored answer                      05  the mode and the network reports
+    06  steps that failed
     10 to 1f  keys, leases and others, see layout.py
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import repeat
-from typing import Final, assert_never
+from typing import Final, TypeVar, assert_never
 
 import msgspec
 from msgspec import Struct
 
+from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
     EnvelopeBody,
+    decode_batch,
     decode_body,
 )
+from dwcp.wire.failed_steps import FailureReport
 from dwcp.wire.frontiers import FrontierVote
 from dwcp.wire.leases import LeaseVote
 from dwcp.wire.modes import ModeSetRequest, NetworkReport
@@ -57,6 +65,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.query import Read
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.store import failures
+from dwcp_replica.store.failed_steps import FATAL, FailedSteps
 from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import Embedded, Moment, StateMachine
@@ -88,6 +97,9 @@ REFUSED_REMEMBERED_MAX: Final = 1024
 """For each client, so that one cannot push out the answers that another waits for."""
 _PUT: Final = PutResponse()
 _DEFERRED: Final = Deferred()
+_FAILED: Final = (failures.INTERNAL, 0)
+_NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
+_Done = TypeVar("_Done")
 _NO_MACHINE: Final = Failure(
     12,
     "this cluster runs no state machine of its own, only the key store: start every replica with "
@@ -153,6 +165,11 @@ class Store:
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
         self._spent: Counter[bytes] = Counter()
         """The work that each client has done in the current entry."""
+        self.on_error: Callable[[Exception], None] = lambda _error: None
+        """Called with each unexpected exception, after its step was undone."""
+        self._place = 0
+        """The number of the current envelope or housekeeping task in its entry."""
+        self._foreseen: dict[int, int] = {}
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.held: StateRecords = MemoryRecords() if records is None else records
@@ -180,7 +197,8 @@ class Store:
     @property
     def has_garbage(self) -> bool:
         """True if entries are needed to complete a compaction, even without client requests."""
-        return self.held.target is None and self._keys.keys.has_garbage
+        is_paused = self.held.target is not None or self.failed.rests("keys", self.stamp_ms)
+        return not is_paused and self._keys.keys.has_garbage
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
@@ -191,6 +209,14 @@ class Store:
         for former in self._refused.keys() - self._keys.access.clients:
             del self._refused[former]
 
+    def foresee(self, entry: Entry, record: EpochRecord) -> None:
+        """Show an entry before those in front of it are executed, see failed_steps.py.
+
+        `record` is that of the entry's epoch.
+        """
+        if (index := entry.header.index) > self.applied_index + 1:
+            self.failed.foresee(index, decode_batch(entry.body), record, self.applied_index)
+
     def apply(self, index: int, batch: Batch) -> tuple[Outcome, ...]:
         """Execute the batch of log entry `index`. Returns one outcome per envelope, in order."""
         return tuple(self.steps(index, batch))
@@ -199,7 +225,7 @@ class Store:
         """Like `apply`, but execute one envelope at a time.
 
         The caller can do other work in between. It must complete the iteration before the next
-        entry and before `digest`.
+        entry and before `digest`. Raises only the exceptions in failed_steps.FATAL.
         """
         assert self.held.target is None, "the state is being fetched"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
@@ -207,12 +233,13 @@ class Store:
         self.applied_index = index
         self.in_entry = True
         self._spent.clear()
-        self.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
-        self._keys.advance(self.stamp_ms)
-        self._sessions.collect(self.stamp_ms)
+        self.stamp_ms = self._keys.leases.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
+        self._place, self._foreseen = 0, self.failed.take_foreseen(index)
+        self._housekeep("keys", partial(self._keys.advance, self.stamp_ms))
+        self._housekeep("sessions", partial(self._sessions.collect, self.stamp_ms))
         for envelope in batch.envelopes:
-            yield self._execute(envelope)
-        self.modes.end_entry()
+            yield self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
+        self._housekeep("modes", self.modes.end_entry)
         self.in_entry = False
 
     def lookup(self, envelope: Envelope, body: EnvelopeBody) -> Outcome | Refusal | None:
@@ -242,7 +269,17 @@ class Store:
             body = decode_body(envelope.body)
         except (msgspec.DecodeError, RecursionError):
             return True
-        return self.lookup(envelope, body) is not None
+        return self.guarded(partial(self.lookup, envelope, body)) is not None
+
+    def guarded(self, work: Callable[[], _Done]) -> _Done | None:
+        """Do work that changes nothing if it fails. Returns None after an unexpected exception."""
+        try:
+            return work()
+        except FATAL:
+            raise
+        except Exception as error:  # noqa: BLE001 - the same bug would stop every member
+            self.on_error(error)
+            return None
 
     def read(self, client: bytes, operations: Sequence[Read]) -> tuple[int, bytes]:
         """Execute a client's reads without the log. Returns the revision and the encoded results.
@@ -250,7 +287,8 @@ class Store:
         The limits are those of one envelope.
         """
         assert self.held.target is None, "the state is being fetched"
-        return self._keys.revision, encode_results(self._run_all(operations, client))
+        results = self.guarded(lambda: encode_results(self._run_all(operations, client)))
+        return self.revision, results or encode_results((failures.INTERNAL,) * len(operations))
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         """Check whether an envelope can ever be executed, in any state. Returns None if it can.
@@ -308,6 +346,7 @@ class Store:
         """Write everything into the records that is kept in memory for speed."""
         self._keys.save()
         self.modes.save()
+        self.failed.save()
         for key, record in self._sessions.drain_changes():
             if record is None:
                 self.held.remove(key)
@@ -332,7 +371,9 @@ class Store:
         self._keys = KeyStore(self.held, self._limits.keys)
         self.modes = ModeTable(self._first_record, self.held)
         self.enter(self.record)
-        self.members = MemberOperations(self.modes, self._keys.frontiers, self._keys.leases)
+        self.failed = FailedSteps(self.held)
+        keys = self._keys
+        self.members = MemberOperations(self.modes, keys.frontiers, keys.leases, self.failed)
         if self.held.target is not None:
             return
         record = self.held.get(ROOT)
@@ -359,12 +400,60 @@ class Store:
             )
         return None
 
+    def _attempt(self, step: Callable[[], _Done]) -> _Done | None:
+        """Execute the entry's next step, or undo it and note its failure. Then returns None."""
+        self._place += 1
+        if self._foreseen.get(self._place) != 0:
+            done = self.guarded(partial(self._all_or_nothing, step))
+            if done is not None:
+                return done
+        self.failed.add((self.applied_index, self._place, 0), self.revision)
+        return None
+
+    def _all_or_nothing(self, step: Callable[[], _Done]) -> _Done:
+        parts = (self._keys,) if self._machine is None else (self._keys, self._machine)
+        states = self.modes.state, self.failed.state
+        self._sessions.mark()
+        for part in parts:
+            part.mark()
+        try:
+            done = step()
+            if self.modes.state is not states[0]:
+                msgspec.msgpack.encode(self.modes.state)  # or it would fail at the checkpoint
+        except Exception:
+            self.modes.state, self.failed.state = states
+            self._sessions.undo()
+            for part in parts:
+                part.undo()
+            raise
+        for part in parts:
+            part.keep()
+        return done
+
+    def _housekeep(self, name: str, task: Callable[[], None]) -> None:
+        def step() -> bool:
+            if not self.failed.rests(name, self.stamp_ms):
+                task()
+            return True
+
+        if not self._attempt(step):
+            self.failed.rest(name, self.stamp_ms)
+
+    def _fail(self, envelope: Envelope) -> Outcome:
+        """Answer an envelope that failed as a whole, now or before."""
+        request = envelope.digest()
+        if request not in self.failed.state.requests:
+            self.failed.refuse(request)
+        body = self.guarded(partial(self._decode, envelope)) or _NO_BODY
+        return self._refuse(envelope.client, body, request, failures.INTERNAL)
+
     def _execute(self, envelope: Envelope) -> Outcome:
         request = envelope.digest()
+        if request in self.failed.state.requests:
+            return self._fail(envelope)
         body = self._decode(envelope)
         if body is None:
-            empty = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
-            return self._refuse(envelope.client, empty, request, malformed().failure)
+            return self._refuse(envelope.client, _NO_BODY, request, malformed().failure)
         if (refusal := self.check(envelope, body)) is not None:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
@@ -415,43 +504,59 @@ class Store:
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         meter, limits = self._keys.meter, self._limits
         began, is_small = meter.used, self._spent[client] > limits.entry_budget
-        results = encode_results(self._run_all(body.operations, client, is_small=is_small))
-        self._spent[client] += meter.used - began
-        outcome = self._outcome(client, body, request, results)
+        revision = self.revision
+        failing = self._foreseen.get(self._place, 0)
+        results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
+        cost = meter.used - began
+        if failing := _first_failed(results):
+            self.failed.add((self.applied_index, self._place, failing), revision)
+            cost = limits.entry_budget + 1  # the true cost is not the same when it is skipped
+        outcome = self._outcome(client, body, request, encode_results(results))
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
         if body.operations and isinstance(body.operations[-1], CloseSession):
             self._sessions.close(fresh, body, reply)
         else:
             self._sessions.record(fresh, body, reply, self.stamp_ms)
+        self._spent[client] += cost
         return outcome
 
     def _run_all(
-        self, operations: Sequence[Operation], client: bytes, *, is_small: bool = False
+        self,
+        operations: Sequence[Operation],
+        client: bytes,
+        *,
+        is_small: bool = False,
+        failing: int = 0,
     ) -> tuple[Result, ...]:
         """Execute the operations of one request, until its shared budget is used up.
 
         Unrelated callers share a request. Each operation therefore gets its own full budget, or is
         deferred: its result never depends on how much the others have used. With `is_small`, only
-        cheap operations are executed.
+        cheap operations are executed. Operation number `failing` is not executed, but fails.
         """
         limits, meter = self._limits, self._keys.meter
         results: list[Result] = []
-        size_bytes = 0
+        size_bytes, has_failed, is_fast = 0, False, True
         used_max = meter.used + (limits.small_budget if is_small else limits.envelope_budget)
         while len(results) < len(operations):
             operation, left = operations[len(results)], used_max - meter.used
-            is_spent = size_bytes > limits.shared_bytes or left < 0
+            is_spent = has_failed or size_bytes > limits.shared_bytes or left < 0
+            is_failing = len(results) + 1 == failing
             if is_spent and type(operation) is not CloseSession:
                 results.append(_DEFERRED)
                 continue
-            if type(operation) is PutRequest:
-                done = self._keys.put_run(operations, len(results), client, left)
-                results += repeat(_PUT, done)
+            if type(operation) is PutRequest and is_fast and not is_failing:
+                run = operations[: failing - 1] if failing else operations
+                done = self.guarded(partial(self._keys.put_run, run, len(results), client, left))
+                is_fast = done is not None  # the slow path finds the put that has the fault
                 if done:
+                    results += repeat(_PUT, done)
                     continue
-            result, used_bytes = self._run_one(operation, client, left if is_small else None)
+            one = partial(self._run_one, operation, client, left if is_small else None)
+            result, used_bytes = (None if is_failing else self.guarded(one)) or _FAILED
             size_bytes += used_bytes
+            has_failed = result is failures.INTERNAL
             results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
         return tuple(results)
 
@@ -473,7 +578,7 @@ class Store:
             case ModeSetRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.set(operation, self.applied_index, self.stamp_ms, may=may), 0
-            case OpenSession() | NetworkReport() | FrontierVote() | LeaseVote():
+            case OpenSession() | NetworkReport() | FrontierVote() | LeaseVote() | FailureReport():
                 raise AssertionError(f"a {type(operation).__name__} in a session was not refused")
             case _:
                 return self._keys.execute(operation, answer_bytes, client, budget)
@@ -533,6 +638,13 @@ class Store:
 def encode_results(results: tuple[Result, ...]) -> bytes:
     """Encode the results of an envelope in their canonical form."""
     return msgspec.msgpack.encode(results)
+
+
+def _first_failed(results: tuple[Result, ...]) -> int:
+    """The number of the first operation that raised an exception, or 0."""
+    if Failure not in map(type, results):
+        return 0
+    return next((at for at, one in enumerate(results, 1) if one is failures.INTERNAL), 0)
 
 
 def _stored(outcome: Outcome, *, read_only: bool) -> StoredReply:

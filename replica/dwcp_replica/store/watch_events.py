@@ -62,11 +62,12 @@ def read_page(
     events_max: int,
     quiet: Place = (0, 0),
     budget: int = UNLIMITED,
+    newest: int | None = None,
 ) -> PulledEvents:
     """Find the events for a pull. Stops after `events_max` events, or `budget` (meter.py).
 
     There may be more matching events after `upto`, which can be in the middle of a revision. The
-    caller knows that no event up to `quiet` matches.
+    caller knows that no event up to `quiet` matches. Revisions after `newest` are left out.
     """
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
@@ -78,7 +79,8 @@ def read_page(
     found: list[WatchEvent] = []
     size_bytes = 0
     used_max = keys.meter.used + budget
-    events = keys.events(start, keys.head.revision + 1)
+    newest = keys.head.revision if newest is None else newest
+    events = keys.events(start, newest + 1)
     for count, (place, event) in enumerate(events, start=1):
         if covers(pull, event.key) and (shown_ := _show(keys, pull, place, event)) is not None:
             found.append(shown_)
@@ -86,7 +88,7 @@ def read_page(
             size_bytes += 0 if shown_.prev_kv is None else stored_bytes(shown_.prev_kv)
         if size_bytes >= bytes_max or count >= events_max or keys.meter.used >= used_max:
             return PulledEvents(upto=place, events=tuple(found))
-    return PulledEvents(upto=max(pull.after, (keys.head.revision, LAST)), events=tuple(found))
+    return PulledEvents(upto=max(pull.after, (newest, LAST)), events=tuple(found))
 
 
 def _show(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEvent | None:

@@ -9,6 +9,7 @@ from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results, en
 from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, start_hash
 from dwcp_replica.store import Outcome, Store, StoreLimits
+from dwcp_replica.store.failed_steps import reraise
 
 ALICE = Ed25519Signer(b"a" * 32)
 BOB = Ed25519Signer(b"b" * 32)
@@ -69,6 +70,7 @@ def envelope(
 class Driver:
     def __init__(self, limits: StoreLimits | None = None, genesis: EpochRecord = GENESIS) -> None:
         self.store = Store(genesis, limits)
+        self.store.on_error = reraise
         self.stamp_ms = NOW_MS
         self._nonce = 0
 

@@ -88,7 +88,7 @@ def prometheus_rule(subject: Subject) -> Object:
             "groups": [
                 {
                     "name": f"dwcp.{subject.namespace}.{subject.name}",
-                    "rules": [*_alerts(subject), _backup_alert(subject)],
+                    "rules": [*_alerts(subject), _internal_alert(subject), _backup_alert(subject)],
                 }
             ]
         },
@@ -162,6 +162,16 @@ def _alerts(subject: Subject) -> Iterator[Object]:
         "0m",
         "warning",
         f"{where} has changed its leader more than 10 times in 15 minutes.",
+    )
+
+
+def _internal_alert(subject: Subject) -> Object:
+    return _alert(
+        "DWCPInternalError",
+        f"max(increase(dwcp_internal_errors_total{{{_labels(subject)}}}[1h])) > 0",
+        "0m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: an operation has failed because of a bug.",
     )
 
 

@@ -1,0 +1,87 @@
+"""Logs the store's unexpected exceptions, reports them to the other members, and holds answers.
+
+store/failed_steps.py explains why answers wait until a quorum has reported the same failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.signing import Signer
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.store import Outcome, Store
+from dwcp_replica.store.member_operations import member_envelope
+
+REPORT_EVERY_S: Final = 0.1
+IDLE_S: Final = 1.0
+"""Without pending steps, there may still be an old report to withdraw."""
+LOG_EVERY_S: Final = 1.0
+"""A client that repeats its operation must not fill the disk with tracebacks."""
+
+_log = logging.getLogger(__name__)
+
+
+class FailureReporter:
+    """Handles the failures of one member's store. `genesis` is the hash of the genesis record."""
+
+    def __init__(
+        self,
+        store: Store,
+        genesis: bytes,
+        signer: Callable[[], Signer],
+        submit: Callable[[Envelope], None],
+        metrics: ReplicaMetrics,
+    ) -> None:
+        self._store = store
+        self._genesis = genesis
+        self._signer = signer
+        self._submit = submit
+        self._metrics = metrics
+        self._held: deque[tuple[int, tuple[Outcome, ...]]] = deque()
+        self._failed = store.failed
+        self._log_at_s = 0.0
+        self._pending = asyncio.Event()
+        store.on_error = self._note
+
+    def certain(self, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
+        """Take the newest outcomes. Returns those that clients may see now, also earlier ones."""
+        store, held = self._store, self._held
+        if self._failed is not store.failed:  # a state transfer has replaced their state
+            self._failed = store.failed
+            held.clear()
+        held.append((store.applied_index, outcomes))
+        released: list[Outcome] = []
+        while held and store.failed.is_certain(held[0][0]):
+            released += held.popleft()[1]
+        return tuple(released)
+
+    def catch_up(self) -> None:
+        """Start to report if a step is pending."""
+        if self._store.failed.state.pending:
+            self._pending.set()
+
+    async def run(self) -> None:
+        """Report pending steps until the log has the report. Runs until cancelled."""
+        while True:
+            if not self._store.failed.state.pending:
+                self._pending.clear()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._pending.wait(), IDLE_S)
+            signer = self._signer()
+            report = self._store.failed.report_due(signer.public_key)
+            if report is not None and self._store.target is None:
+                self._submit(member_envelope(self._genesis, signer, report))
+            await asyncio.sleep(REPORT_EVERY_S)
+
+    def _note(self, error: Exception) -> None:
+        self._metrics.internal_errors.inc()
+        if (now_s := time.monotonic()) >= self._log_at_s:
+            self._log_at_s = now_s + LOG_EVERY_S
+            _log.error("internal-error", exc_info=error, extra={"index": self._store.applied_index})

@@ -1,0 +1,191 @@
+"""Steps of the log that raised an exception, and the members' agreement that they did.
+
+A version without the bug would execute such a step. So the log itself must say that it failed:
+
+    exception ──> undone, pending ──a quorum's reports are in the log──> confirmed, answered
+
+While a step is pending, this member cannot know whether the others failed too. It goes on
+executing, but tells clients nothing that depends on the step. Whoever executes the log later looks
+ahead for the reports, and skips the step. A member that finds them too late stops.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+import lmdb
+import msgspec
+from msgspec import Struct, structs
+
+from dwcp.wire.envelope import Batch, decode_body
+from dwcp.wire.failed_steps import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
+from dwcp.wire.operations import Failure
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.store.layout import decoder, encode
+from dwcp_replica.store.records import Records
+
+FAILED: Final = b"\x06"
+REQUESTS_MAX: Final = 1024
+REST_MS: Final = 10_000
+"""A housekeeping task that has failed waits this long, or every entry would need reports."""
+
+
+class OverruledError(Exception):
+    """A quorum has confirmed that a step failed, and here it had another result."""
+
+
+FATAL: Final = (MemoryError, RecursionError, OSError, lmdb.Error, OverruledError)
+"""Exceptions that depend on the member, and not on the log. They stop that member."""
+
+
+def reraise(error: Exception) -> None:
+    """A `Store.on_error` for simulations and tests, where no exception may go unnoticed."""
+    raise error
+
+
+class _State(Struct, frozen=True, array_like=True):
+    """The replicated part.
+
+    - `pending`: the unconfirmed steps, oldest first, each with the revision at that time
+    - `confirmed`: the newest confirmed step
+    - `reports`: each member's latest report
+    - `requests`: the latest envelopes that failed as a whole. No session remembers them.
+    - `resting`: housekeeping tasks that have failed, and the agreed time of their next run
+    """
+
+    pending: tuple[tuple[Step, int], ...] = ()
+    confirmed: Step = (0, 0, 0)
+    reports: tuple[tuple[bytes, FailureReport], ...] = ()
+    requests: tuple[bytes, ...] = ()
+    resting: tuple[tuple[str, int], ...] = ()
+
+
+_decode = decoder(_State)
+_NO_REPORT: Final = FailureReport(0, ())
+
+
+class FailedSteps:
+    """The failed steps. To undo changes, assign an earlier `state`."""
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+        data = records.get(FAILED)
+        self.state = self._saved = _State() if data is None else _decode(data)
+        self._ahead: dict[int, dict[Step, set[bytes]]] = {}
+        """By log index: who reports steps that were not executed yet. Not part of the state."""
+        self._foreseen: dict[int, dict[int, int]] = {}
+
+    def save(self) -> None:
+        """Write the record. There is none as long as nothing has failed or was reported."""
+        if self.state is not self._saved:
+            self._records.set(FAILED, encode(self.state))
+            self._saved = self.state
+
+    def is_certain(self, index: int) -> bool:
+        """True if clients may see the results of this entry."""
+        return not self.state.pending or index < self.state.pending[0][0][0]
+
+    @property
+    def certain_revision(self) -> int | None:
+        """The newest revision that clients may see, or None if no step is pending."""
+        return self.state.pending[0][1] if self.state.pending else None
+
+    # --- failing --------------------------------------------------------------------------------
+
+    def add(self, step: Step, revision: int) -> None:
+        """Note a step that has failed here. Later revisions may differ on other members."""
+        self.state = structs.replace(self.state, pending=(*self.state.pending, (step, revision)))
+
+    def refuse(self, request: bytes) -> None:
+        """Remember an envelope that failed as a whole, so that no copy of it is executed."""
+        requests = (*self.state.requests, request)[-REQUESTS_MAX:]
+        self.state = structs.replace(self.state, requests=requests)
+
+    def rest(self, task: str, now_ms: int) -> None:
+        """Pause a housekeeping task."""
+        resting = dict(self.state.resting) | {task: now_ms + REST_MS}
+        self.state = structs.replace(self.state, resting=tuple(sorted(resting.items())))
+
+    def rests(self, task: str, now_ms: int) -> bool:
+        """True while a housekeeping task is paused."""
+        return bool(self.state.resting) and now_ms < dict(self.state.resting).get(task, 0)
+
+    # --- reports --------------------------------------------------------------------------------
+
+    def report_due(self, member: bytes) -> FailureReport | None:
+        """The report that this member should send, or None if the log has it already.
+
+        After an update, this also withdraws the steps that no longer fail.
+        """
+        state, last = self.state, self._latest(member)
+        steps = tuple(step for step, _ in state.pending[:REPORTED_STEPS_MAX])
+        stands = tuple(step for step in last.steps if step > state.confirmed)
+        return None if steps == stands else FailureReport(last.sequence + 1, steps)
+
+    def stale(self, member: bytes, report: FailureReport) -> Failure | None:
+        """Check whether the member has sent a newer report. Returns None if this one may count."""
+        if report.sequence > self._latest(member).sequence:
+            return None
+        return Failure(9, "a later report of this member was already counted: send a new one")
+
+    def take(
+        self, member: bytes, report: FailureReport, record: EpochRecord
+    ) -> FailureReported | Failure:
+        """Count a member's report. Raises OverruledError."""
+        if (failure := self.stale(member, report)) is not None:
+            return failure
+        state = self.state
+        reports = {key: one for key, one in state.reports if record.member_with(key) is not None}
+        reports[member] = report
+        votes = Counter(step for one in reports.values() for step in set(one.steps))
+        needed = quorum(len(record.members), record.trust)
+        agreed = sorted(s for s, count in votes.items() if count >= needed and s > state.confirmed)
+        if agreed != [step for step, _ in state.pending[: len(agreed)]]:
+            raise OverruledError(
+                f"a quorum of members failed to execute a part of entry {agreed[0][0]}, and this "
+                "version gets another result"
+            )
+        self.state = structs.replace(
+            state,
+            pending=state.pending[len(agreed) :],
+            confirmed=max(agreed, default=state.confirmed),
+            reports=tuple((key, reports[key]) for key in sorted(reports)),
+        )
+        return FailureReported()
+
+    def _latest(self, member: bytes) -> FailureReport:
+        return dict(self.state.reports).get(member, _NO_REPORT)
+
+    # --- looking ahead --------------------------------------------------------------------------
+
+    def foresee(self, index: int, batch: Batch, record: EpochRecord, applied_index: int) -> None:
+        """Count the reports in entry `index` about the entries after `applied_index`."""
+        members = {member.identity for member in record.members}
+        for envelope in batch.envelopes:
+            if envelope.client not in members:
+                continue
+            for step in _reported(envelope.body):
+                if applied_index < step[0] < index:
+                    voters = self._ahead.setdefault(step[0], {}).setdefault(step, set())
+                    voters.add(envelope.client)
+                    if len(voters & members) >= quorum(len(members), record.trust):
+                        self._foreseen.setdefault(step[0], {})[step[1]] = step[2]
+
+    def take_foreseen(self, index: int) -> dict[int, int]:
+        """The operations of an entry that must fail, by place."""
+        self._ahead.pop(index, None)
+        return self._foreseen.pop(index, {})
+
+
+def _reported(body: bytes) -> tuple[Step, ...]:
+    try:
+        operations = decode_body(body).operations
+    except (msgspec.DecodeError, RecursionError):
+        return ()
+    match operations:
+        case (FailureReport(steps=steps),):
+            return steps
+        case _:
+            return ()

@@ -1,0 +1,313 @@
+"""Execution is total: an exception undoes one step, and the log records that it failed."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import lmdb
+import msgspec
+import pytest
+
+from dwcp.wire.chain import Entry, Header
+from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results
+from dwcp.wire.failed_steps import FailureReport
+from dwcp.wire.modes import NetworkReport
+from dwcp.wire.operations import (
+    Access,
+    AccessSetRequest,
+    CloseSession,
+    Command,
+    CompactionRequest,
+    Deferred,
+    DeleteRangeRequest,
+    EnvelopeFailure,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    Operation,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+)
+from dwcp_replica.store import Outcome, Store, failures, mvcc
+from dwcp_replica.store.failed_steps import REST_MS, OverruledError
+from dwcp_replica.store.machine import Moment
+from dwcp_replica.store.modes import ModeTable
+from dwcp_replica.store.mvcc import Mvcc
+from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.sessions import Sessions
+from replica.store.driver import ALICE, BOB, GENESIS, NOW_MS, envelope, open_envelope, results_of
+from replica.store.test_machine import Tally, Total
+
+EVERYTHING = RangeRequest(b"\0", b"\0")
+WHOLE = EnvelopeFailure(13, failures.INTERNAL.message)
+
+
+class Flaky(MemoryRecords):
+    """Raises `error` once, at access number `fails_at`."""
+
+    fails_at = -1
+    error: Exception = ValueError("planted")
+
+    def _count(self) -> None:
+        self.fails_at -= 1
+        if self.fails_at == 0:
+            raise self.error
+
+    def get(self, key: bytes) -> bytes | None:
+        self._count()
+        return super().get(key)
+
+    def set(self, key: bytes, value: bytes) -> None:
+        super().set(key, value)
+        self._count()
+
+    def update(self, changes: Any) -> None:
+        super().update(changes)
+        self._count()
+
+    def remove(self, key: bytes) -> None:
+        super().remove(key)
+        self._count()
+
+
+class Log:
+    """A store with an open session, and the entries that it has executed."""
+
+    def __init__(self, machine: Any = None) -> None:
+        self.records = Flaky()
+        self.store = Store(GENESIS, records=self.records, machine=machine)
+        self.errors: list[Exception] = []
+        self.store.on_error = self.errors.append
+        self.batches: list[Batch] = []
+        self.stamp_ms = NOW_MS
+        self._sequence = itertools.count(1)
+        self.apply(open_envelope(1))
+
+    def apply(self, *envelopes: Envelope) -> tuple[Outcome, ...]:
+        self.batches.append(Batch(self.stamp_ms, envelopes))
+        return self.store.apply(len(self.batches), self.batches[-1])
+
+    def signed(self, *operations: Operation) -> Envelope:
+        return envelope(1, next(self._sequence), *operations)
+
+    def run(self, *operations: Operation) -> tuple[Any, ...]:
+        return results_of(self.apply(self.signed(*operations))[0])
+
+    def report(self, *members: int) -> None:
+        for member in members:
+            report = self.store.failed.report_due(bytes([member]) * 32)
+            assert report is not None
+            self.apply(of_member(member, report))
+
+    def replayed(self, machine: Any = None, *, looks_ahead: bool = True) -> Store:
+        store = Store(GENESIS, machine=machine)
+        for index, batch in enumerate(self.batches if looks_ahead else (), 1):
+            header = Header(0, 0, index, bytes(32), bytes(32), bytes(64))
+            store.foresee(Entry(header, msgspec.msgpack.encode(batch)), GENESIS)
+        for index, batch in enumerate(self.batches, 1):
+            store.apply(index, batch)
+        return store
+
+
+def of_member(member: int, operation: Operation) -> Envelope:
+    body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,)))
+    return Envelope(bytes([member]) * 32, body, bytes(64))
+
+
+@pytest.fixture
+def bug() -> Iterator[pytest.MonkeyPatch]:
+    """Patches that a test can take back."""
+    with pytest.MonkeyPatch.context() as patches:
+        yield patches
+
+
+def fail_after(bug: pytest.MonkeyPatch, kind: type, method: str) -> None:
+    proper = getattr(kind, method)
+
+    def broken(*arguments: Any) -> None:
+        proper(*arguments)
+        raise ValueError("planted")
+
+    bug.setattr(kind, method, broken)
+
+
+def fail_to_put(bug: pytest.MonkeyPatch, key: bytes = b"bad") -> None:
+    """Both the fast path and the slow one raise an exception after they have written the key."""
+
+    def plant(method: str) -> None:
+        proper = getattr(Mvcc, method)
+
+        def broken(self: Mvcc, *arguments: Any) -> Any:
+            result = proper(self, *arguments)
+            if self._records.get(b"\x11" + key) is not None:
+                raise ValueError("planted")
+            return result
+
+        bug.setattr(Mvcc, method, broken)
+
+    plant("put")
+    plant("put_run")
+
+
+def keys_in(store: Store) -> list[bytes]:
+    (found,) = decode_results(store.read(ALICE.public_key, (EVERYTHING,))[1])
+    assert isinstance(found, RangeResponse)
+    return [kv.key for kv in found.kvs]
+
+
+def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.MonkeyPatch) -> None:
+    log = Log()
+    fail_to_put(bug)
+    first, second = log.apply(
+        log.signed(PutRequest(b"a"), PutRequest(b"bad"), PutRequest(b"b")),
+        log.signed(PutRequest(b"c")),
+    )
+    assert results_of(first) == (PutResponse(), failures.INTERNAL, Deferred())
+    assert results_of(second) == (PutResponse(),)
+    assert (keys_in(log.store), log.store.revision) == ([b"a", b"c"], 3)
+    assert len(log.errors) == 2, "once on each path"
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        PutRequest(b"new"),
+        PutRequest(b"k1", lease=7),
+        DeleteRangeRequest(b"k", b"l"),
+        TxnRequest(success=(PutRequest(b"new"), DeleteRangeRequest(b"k1"), EVERYTHING)),
+        LeaseGrantRequest(2),
+        LeaseRevokeRequest(7),
+        AccessSetRequest(ALICE.public_key, Access()),
+        Command(b"other"),
+    ],
+    ids=lambda operation: type(operation).__name__,
+)
+def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
+    operation: Operation, bug: pytest.MonkeyPatch
+) -> None:
+    """The later operations use all caches. Their answers are part of the digest."""
+    bug.setattr(mvcc, "COUNTED_MAX", 0)  # counts use the index
+    count = RangeRequest(b"\0", b"\0", count_only=True)
+    failed = 0
+    for fails_at in itertools.count(1):
+        log = Log(Tally())
+        log.run(LeaseGrantRequest(9, 7), PutRequest(b"k1"), PutRequest(b"k2", lease=7), count)
+        log.records.fails_at = fails_at
+        log.run(Command(b"word"), operation)
+        if log.records.fails_at > 0:
+            break
+        if log.store.failed.state.pending:
+            failed += 1
+            log.report(0, 1, 2)
+        log.run(count, PutRequest(b"new"), Command(b"other"), LeaseRevokeRequest(7), EVERYTHING)
+        assert log.replayed(Tally()).digest() == log.store.digest(), fails_at
+    assert failed > 1
+
+
+def test_a_machine_that_keeps_its_state_in_memory_is_undone() -> None:
+    class Fragile(Total):
+        def apply(self, command: bytes, moment: Moment) -> bytes:
+            answer = super().apply(command, moment)
+            assert command != b"13"
+            return answer
+
+    log, twin = Log(Fragile()), Log(Fragile())
+    for saves in (False, True, False):
+        assert log.run(Command(b"5"), Command(b"13"))[1] == failures.INTERNAL
+        twin.run(Command(b"5"))
+        assert log.run(Command(b"1")) == twin.run(Command(b"1"))
+        if saves:
+            log.store.digest()
+
+
+STEPS: dict[str, tuple[type, str, Callable[[Log], Envelope]]] = {
+    "open": (Sessions, "open", lambda _log: open_envelope(2, signer=BOB)),
+    "record": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), Command(b"a"))),
+    "close": (Sessions, "close", lambda log: log.signed(PutRequest(b"bad"), CloseSession())),
+    "member": (ModeTable, "take", lambda _log: of_member(0, NetworkReport(NOW_MS, 1, 1, 1, 1))),
+}
+
+
+@pytest.mark.parametrize("name", STEPS)
+def test_an_envelope_that_fails_as_a_whole_is_undone_and_never_executed(
+    name: str, bug: pytest.MonkeyPatch
+) -> None:
+    kind, method, make = STEPS[name]
+    log = Log(Tally())
+    fail_after(bug, kind, method)
+    request = make(log)
+    assert results_of(log.apply(request)[0]) == (WHOLE,)
+    bug.undo()
+    log.report(0, 1, 2)
+    assert results_of(log.apply(request)[0]) == (WHOLE,), "a lying leader may order it again"
+    log.run(PutRequest(b"a"), Command(b"a"))
+    assert keys_in(log.store) == [b"a"]
+    assert log.replayed(Tally()).digest() == log.store.digest()
+
+
+@pytest.mark.parametrize(("kind", "method"), [(Mvcc, "collect"), (Sessions, "collect")])
+def test_housekeeping_that_fails_is_undone_and_tried_again_later(
+    kind: type, method: str, bug: pytest.MonkeyPatch
+) -> None:
+    log = Log()
+    log.run(PutRequest(b"a"), PutRequest(b"a"), CompactionRequest(3))
+    log.stamp_ms += 7_200_000  # the session has expired
+    fail_after(bug, kind, method)
+    log.apply()
+    log.report(0, 1, 2)
+    assert (len(log.errors), log.store.failed.state.pending) == (1, ())
+    bug.undo()
+    assert log.replayed().digest() == log.store.digest()
+    log.stamp_ms += REST_MS
+    log.apply()
+    assert not log.store.key_store.keys.has_garbage
+    assert log.run(PutRequest(b"b"))[0].code == 5
+
+
+@pytest.mark.parametrize("error", [MemoryError(), RecursionError(), OSError(), lmdb.Error()])
+def test_an_exception_that_depends_on_the_member_stops_it(error: Exception) -> None:
+    log = Log()
+    log.records.fails_at, log.records.error = 2, error
+    with pytest.raises(type(error)):
+        log.run(PutRequest(b"a"))
+
+
+def test_a_read_beside_the_log_fails_alone(bug: pytest.MonkeyPatch) -> None:
+    log = Log()
+    before = log.store.digest()
+    fail_after(bug, Mvcc, "_fetch")
+    _, results = log.store.read(ALICE.public_key, (RangeRequest(b"a"), EVERYTHING, EVERYTHING))
+    assert decode_results(results) == (RangeResponse(), failures.INTERNAL, Deferred())
+    assert (log.store.digest(), len(log.errors)) == (before, 1)
+
+
+def test_a_version_without_the_bug_reproduces_the_failure_or_stops(bug: pytest.MonkeyPatch) -> None:
+    log = Log()
+    fail_to_put(bug)
+    log.run(PutRequest(b"a"), PutRequest(b"bad"))
+    bug.undo()
+    assert log.replayed().digest() != log.store.digest()
+    log.report(0, 1)
+    assert not log.store.failed.is_certain(2)
+    log.report(3)
+    assert log.store.failed.is_certain(2)
+    fixed = log.replayed()
+    assert (keys_in(fixed), fixed.digest()) == ([b"a"], log.store.digest())
+    with pytest.raises(OverruledError, match="entry 2"):
+        log.replayed(looks_ahead=False)
+
+
+def test_fewer_members_than_a_quorum_cannot_undo_an_operation() -> None:
+    """Nor can a stranger help them, or a member that repeats itself."""
+    log = Log()
+    log.run(PutRequest(b"a"))
+    for sequence, member in enumerate((0, 1, 1, 9), 1):
+        log.apply(of_member(member, FailureReport(sequence, ((2, 3, 1),) * 3)))
+    assert keys_in(log.store) == keys_in(log.replayed()) == [b"a"]
+    log.report(0, 1)  # after an update, they withdraw their reports
+    log.apply(of_member(2, FailureReport(1, ((2, 3, 1),))))
+    assert keys_in(log.store) == [b"a"]
