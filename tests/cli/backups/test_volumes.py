@@ -35,6 +35,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
                     await client.put(f"k{number}", "v")
             second = cluster.running[cluster.places[1].name].running
             await until(lambda: second.store.revision > PUTS, what="the last put")
+            await cluster.stop(cluster.places[1])  # only a clean stop proves the newest entry
             return cluster.places[0].data.parent, cluster.genesis.record
 
     return asyncio.run(run())
