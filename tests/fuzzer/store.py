@@ -28,6 +28,7 @@ from dwcp.wire.envelope import (
     decode_body,
     decode_results,
 )
+from dwcp.wire.failed_steps import FailureReport
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import scope_of
 from dwcp.wire.switch import AdminSwitch, Switch, SwitchRequest
@@ -41,7 +42,8 @@ from dwcp_replica.node.orders import order_fault
 from dwcp_replica.node.pending_pulls import PAGE_BUDGET, PAGE_BYTES_MAX, PAGE_EVENTS_MAX
 from dwcp_replica.node.read_queue import read_query
 from dwcp_replica.store import Store
-from dwcp_replica.store.watch_events import read_page
+from dwcp_replica.store.failed_steps import reraise
+from dwcp_replica.store.watch_events import read_page, trimmed
 from fuzzer.report import Report, always, brief
 from fuzzer.values import WIDTHS, Values, dealt
 
@@ -88,6 +90,7 @@ class _Round:
         modes = replace(genesis.parameters.modes, detect=True, dwell_ms=0, cooldown_ms=0)
         self.genesis = replace(genesis, parameters=replace(genesis.parameters, modes=modes))
         self.store = Store(self.genesis, records=records)
+        self.store.on_error = reraise
         self.clients = [client.key for client in genesis.clients]
         self.values = Values(draw, MAX_ENVELOPE_BYTES - 256 if large else 16_384)
         self.kinds, self.orders = dealt(draw, KINDS + FREQUENT), dealt(draw, ORDERS)
@@ -164,7 +167,9 @@ class _Round:
         kind = next(self.kinds) if given is None else type(given)
         if kind in wire.MEMBER_KINDS:
             operation = given or values.of(kind, wide=draw.random() < 0.05)
-            for member in draw.sample(self.genesis.members, draw.randint(1, 4)):
+            # No honest member invents a failure, and a quorum that does stops the others.
+            members = self.genesis.members[: 2 if kind is FailureReport else None]
+            for member in draw.sample(members, draw.randint(1, len(members))):
                 self.execute(member.identity, EnvelopeBody(0, 0, 0, (operation,)))
             return
         client = draw.choice((self.clients[0], draw.choice(self.clients)))
@@ -202,7 +207,7 @@ class _Round:
     def pull(self) -> None:
         if (pull := _decoded(self.values.of(Pull, wide=self.draw.random() < 0.1), Pull)) is None:
             return
-        keys = self.store.key_store.keys
+        keys, pull = self.store.key_store.keys, trimmed(pull)
         with self.report.measure("Pull", pull):
             read_page(
                 keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX, budget=PAGE_BUDGET
