@@ -8,6 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp.http_server import HttpServer, runner_of
 from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 
 AGE_S_MAX: Final = 120.0
@@ -46,18 +47,15 @@ class HealthServer:
         app.router.add_get("/healthz", self._healthz)
         app.router.add_get("/readyz", self._readyz)
         app.router.add_get("/metrics", self._render)
-        self._runner = web.AppRunner(
-            app, handle_signals=False, access_log=None, shutdown_timeout=0.5
-        )
+        self._port = HttpServer(runner_of(app, shutdown_s=0.5))
 
     async def start(self, host: str, port: int) -> None:
         """Listen. Raises OSError when the address cannot be bound."""
-        await self._runner.setup()
-        await web.TCPSite(self._runner, host, port).start()
+        await self._port.start(host, port)
 
     async def close(self) -> None:
         """Stop listening."""
-        await self._runner.cleanup()
+        await self._port.close()
 
     async def _healthz(self, _request: web.Request) -> web.Response:
         health = self._health()

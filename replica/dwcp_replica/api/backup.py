@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from dwcp.http_server import trust
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import FORMAT, PERMIT_MS_MAX, BackupHead, Permit, framed
 from dwcp.wire.chain import Entry
@@ -51,6 +52,7 @@ class BackupHandler:
             return self._problems.json(503, "not-running", "this replica is not running")
         if (problem := self._refused(request.headers.get(PERMIT_HEADER, ""))) is not None:
             return self._problems.json(403, "permit", problem)
+        trust(request)
         after = request.query.get("after")
         if after is not None and not (after.isdecimal() and len(after) < 20):
             return self._problems.json(400, "after", "after must be a log index")

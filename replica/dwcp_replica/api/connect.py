@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp.http_server import exempt
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
@@ -180,7 +181,7 @@ class ConnectHandler:
         if service is None:
             reason = self._host.readiness() or "not running"
             return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
-        if len(self._sockets) >= CONNECTIONS_MAX:
+        if service.replies.connections >= CONNECTIONS_MAX:  # strangers take no places
             message = f"this replica serves at most {CONNECTIONS_MAX} connections: try another"
             return self._problems.json(503, "too-many-connections", message)
         response = web.WebSocketResponse(compress=False)
@@ -205,6 +206,7 @@ class ConnectHandler:
         epoch: int,
         client: bytes,
     ) -> None:
+        exempt(request)
         answers = _Answers(socket, partial(self._drop, request))
         if service.replies.epoch > epoch:  # it began during the greeting
             answers.put(encode_answer(EpochNotice(service.replies.epoch)))

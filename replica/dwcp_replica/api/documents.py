@@ -24,6 +24,7 @@ import msgspec
 from aiohttp import WSCloseCode, web
 
 from dwcp.crdt import document_of
+from dwcp.http_server import exempt, take_turn, trust
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents import MAX_OPERATION_BYTES, SyncMessage
 from dwcp.wire.gossip import (
@@ -49,6 +50,8 @@ FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 CONNECTIONS_MAX: Final = 1024
 OPENED_MAX: Final = 4096
 OPERATIONS_MAX: Final = 256
+_CHECK_S: Final = 0.0001
+"""About what the documents' thread takes to check a signature, which anybody can ask for."""
 TOKEN_MS_MAX: Final = 3_600_000
 NAME_MAX: Final = 256
 KEEP_ALIVE_S: Final = 15.0
@@ -87,7 +90,7 @@ class DocumentsHandler:
         self._problems = problems
         self._metrics = metrics
         self._sockets: set[FrameSocket] = set()
-        self._streams = 0
+        self._clients = self._streams = 0
 
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
@@ -110,7 +113,7 @@ class DocumentsHandler:
         service, documents = self._host.service(), self._host.documents()
         if service is None or documents is None:
             return self._not_running()
-        if len(self._sockets) >= CONNECTIONS_MAX:
+        if self._clients >= CONNECTIONS_MAX:  # strangers take no places
             message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
             return self._problems.json(503, "too-many-connections", message)
         response = web.WebSocketResponse(compress=False)
@@ -129,6 +132,7 @@ class DocumentsHandler:
     async def _serve(
         self, documents: DocumentService, request: web.Request, socket: FrameSocket, client: bytes
     ) -> None:
+        exempt(request)
         outlet = Outlet(partial(self._drop, request, "slow-reader"))
         link = documents.join(client, outlet.wake)
         if link is None:
@@ -148,9 +152,11 @@ class DocumentsHandler:
 
         speaker = _Speaker(documents, client, link)
         writer = asyncio.create_task(_write(request, socket, outlet, speaker))
+        self._clients += 1
         try:
             await socket.serve(take)
         finally:
+            self._clients -= 1
             documents.leave(link)
             writer.cancel()
             await asyncio.wait((writer,))
@@ -232,6 +238,7 @@ class DocumentsHandler:
                 )
         if len(documents.within_quota(message.operations)) < len(message.operations):
             return self._problems.json(403, "quota", QUOTA)
+        await take_turn(request, 0, len(message.operations) * _CHECK_S)
         try:
             receipts = await documents.submit(message.document, message.operations)
         except DocumentsBusyError:
@@ -326,6 +333,7 @@ class DocumentsHandler:
         message = token.signing_bytes(service.genesis.hash(), name)
         if not known or not service.verifier.verify(token.client, message, token.sig):
             return self._problems.json(401, "token", "the token does not verify for this document")
+        trust(request)
         return token.client
 
     def _busy(self) -> web.Response:

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from dwcp.http_server import trust
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
@@ -94,6 +95,8 @@ class EnvelopeHandler:
                 "same envelope"
             )
             return self._problems.json(504, "timeout", message)
+        if not isinstance(answer, Busy | Rejected):
+            trust(request)
         return _respond(answer)
 
 

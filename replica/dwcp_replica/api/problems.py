@@ -9,15 +9,12 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp.http_server import take_turn
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.core.budget import Budget
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 GRPC_UNAUTHENTICATED: Final = 16
-UPLOADS: Final = web.AppKey("uploads", Budget)
-"""Limits all bodies being read at once, since anyone who reaches the port can send one."""
-UPLOADS_BYTES_MAX: Final = 64 * 1024 * 1024
 UPLOAD_S_MAX: Final = 30.0
 
 
@@ -28,24 +25,20 @@ class BodyTooLargeError(Exception):
 async def read_body(request: web.Request, bytes_max: int) -> bytes:
     """The request's body. Raises BodyTooLargeError without reading more than the limit.
 
-    Raises HTTPServiceUnavailable when too much is being read already, and HTTPRequestTimeout.
+    Raises HTTPRequestTimeout. The port limits the memory of all bodies together.
     """
     if (request.content_length or 0) > bytes_max:
         raise BodyTooLargeError
-    uploads, body = request.app[UPLOADS], bytearray()
+    body = bytearray()
     try:
         async with asyncio.timeout(UPLOAD_S_MAX):
             async for chunk in request.content.iter_any():
                 body += chunk
-                uploads.charge(0, len(chunk))
                 if len(body) > bytes_max:
                     raise BodyTooLargeError
-                if uploads.bytes > UPLOADS_BYTES_MAX:
-                    raise web.HTTPServiceUnavailable
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
-    finally:
-        uploads.charge(0, -len(body))
+    await take_turn(request, len(body))
     return bytes(body)
 
 

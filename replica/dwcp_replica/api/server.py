@@ -7,6 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp.http_server import HttpServer, runner_of
 from dwcp_replica.api.backup import BackupHandler
 from dwcp_replica.api.bootstrap import BootstrapHandler
 from dwcp_replica.api.connect import ConnectHandler, OnTrace
@@ -16,8 +17,7 @@ from dwcp_replica.api.epochs import EpochsHandler
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.observe import ObserveHandler
-from dwcp_replica.api.problems import UPLOADS, Problems
-from dwcp_replica.core.budget import Budget
+from dwcp_replica.api.problems import Problems
 
 _SHUTDOWN_TIMEOUT_S: Final = 0.5
 
@@ -34,7 +34,6 @@ class ApiServer:
         bootstrap = BootstrapHandler(host, problems)
         observe = ObserveHandler(host, problems, metrics)
         app = web.Application(middlewares=[problems.middleware])
-        app[UPLOADS] = Budget(1)
         app.router.add_get("/healthz", observe.healthz)
         app.router.add_get("/readyz", observe.readyz)
         app.router.add_get("/metrics", observe.metrics)
@@ -55,18 +54,12 @@ class ApiServer:
         self._documents = DocumentsHandler(host, problems, metrics)
         self._documents.routes(app)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
-        self._runner = web.AppRunner(
-            app,
-            handle_signals=False,
-            handler_cancellation=True,
-            access_log=None,
-            shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
-        )
+        runner = runner_of(app, _SHUTDOWN_TIMEOUT_S)
+        self._port = HttpServer(runner, lambda reason: metrics.rejected.labels(reason).inc())
 
     async def start(self, host: str, port: int, context: ssl.SSLContext | None) -> None:
         """Listen, with TLS when a context is given. Raises OSError when the address is taken."""
-        await self._runner.setup()
-        await web.TCPSite(self._runner, host, port, ssl_context=context).start()
+        await self._port.start(host, port, context)
 
     async def hang_up(self) -> None:
         """Close every client's connection."""
@@ -76,4 +69,4 @@ class ApiServer:
         """Close every connection and stop listening."""
         await self._connect.close()
         await self._documents.close()
-        await self._runner.cleanup()
+        await self._port.close()

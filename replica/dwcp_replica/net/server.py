@@ -14,6 +14,7 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp.http_server import HttpServer, exempt, runner_of
 from dwcp.wire.documents import SyncMessage
 from dwcp.wire.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.hello import NONCE_BYTES
@@ -31,8 +32,6 @@ from dwcp_replica.net.hello import (
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
 
-STRANGERS_MAX: Final = 32
-"""The maximum number of connections that have not authenticated yet."""
 HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
 _CLOSE_TIMEOUT_S: Final = 0.5
@@ -67,29 +66,24 @@ class PeerServer:
         self._counters = counters
         self._met = met
         self._left = left
-        self._strangers: list[FrameSocket] = []
         self._sockets: dict[int, FrameSocket] = {}
         self._contact_s: dict[int, float] = {}
         self._reported_s: dict[str, float] = {}
         self._throttle = Throttle()
-        self._runner: web.AppRunner | None = None
+        app = web.Application()
+        app.router.add_get(PEER_PATH, self._accept)
+        runner = runner_of(app, _CLOSE_TIMEOUT_S, cancels=False)
+        self._port = HttpServer(runner, counters.frame_refused)
 
     async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
         """Listen. Raises OSError when the address cannot be bound."""
-        app = web.Application()
-        app.router.add_get(PEER_PATH, self._accept)
-        self._runner = web.AppRunner(
-            app, handle_signals=False, access_log=None, shutdown_timeout=_CLOSE_TIMEOUT_S
-        )
-        await self._runner.setup()
-        await web.TCPSite(self._runner, host, port, ssl_context=context).start()
+        await self._port.start(host, port, context)
 
     async def close(self) -> None:
         """Stop listening and close every connection."""
         sockets = list(self._sockets.values())
         await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in sockets))
-        if self._runner is not None:
-            await self._runner.cleanup()
+        await self._port.close()
 
     def connected(self, member: int) -> bool:
         """True while this peer's connection to us is open."""
@@ -127,7 +121,9 @@ class PeerServer:
             return response
         socket = FrameSocket(request.transport, MAX_FRAME_BYTES, HEARTBEAT_S)
         try:
-            await self._introduce(socket)
+            member, version = await self._greet(socket)
+            exempt(request)
+            await self._serve(member, socket, version)
         except FrameError as error:
             self._counters.frame_refused(error.reason)
             await socket.close(error.code)
@@ -138,24 +134,6 @@ class PeerServer:
         finally:
             socket.abort()
         return response
-
-    async def _introduce(self, socket: FrameSocket) -> None:
-        """Authenticate the dialer, and serve it."""
-        await self._make_room()
-        self._strangers.append(socket)
-        try:
-            member, version = await self._greet(socket)
-        finally:
-            if socket in self._strangers:
-                self._strangers.remove(socket)
-        await self._serve(member, socket, version)
-
-    async def _make_room(self) -> None:
-        """Close the oldest unauthenticated connection. Real members authenticate immediately."""
-        while len(self._strangers) >= STRANGERS_MAX:
-            oldest = self._strangers.pop(0)
-            self._counters.frame_refused("too-many-strangers")
-            await oldest.close(WSCloseCode.TRY_AGAIN_LATER, b"too many")
 
     def _report(self, reason: str, remote: str | None) -> None:
         """Log a refusal, unless the same reason was just logged. This prevents log floods."""

@@ -1,44 +1,56 @@
-"""Unauthenticated peers can't fill a replica's memory with requests that they never finish."""
+"""Callers without a key can't fill a replica's memory, or take the places of its clients."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
+import aiohttp
 import pytest
 
-from dwcp_replica.api import problems
+from dwcp import listener
+from dwcp_replica.api import connect, documents
 from replica.harness import Tasks
-from replica.wait import in_loop
+from replica.wait import in_loop, until
 
 PIECE = bytes(400_000)
 
 
 @in_loop
-async def test_unfinished_uploads_are_bounded(
+async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(problems, "UPLOADS_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(listener, "STRANGERS", replace(listener.STRANGERS, held_bytes=1_000_000))
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
         await cluster.http.eventually(lambda: cluster.http.is_up(place), what="it is up")
         streams = []
         for _ in range(4):
-            reader, writer = await asyncio.open_connection("127.0.0.1", place.client_port)
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", place.client_port, local_addr=("127.0.0.2", 0)
+            )
             head = "PUT /dwcp/v1/join HTTP/1.1\r\nHost: a\r\nContent-Length: 5000000\r\n\r\n"
             writer.write(head.encode() + PIECE)
             streams.append((reader, writer))
-        answers = [asyncio.create_task(reader.readline()) for reader, _ in streams]
-        done, waiting = await asyncio.wait(answers, timeout=20, return_when=asyncio.FIRST_COMPLETED)
-        assert {task.result() for task in done} == {b"HTTP/1.1 503 Service Unavailable\r\n"}
-        assert len(waiting) >= 2, "the others go on"
-        for task in waiting:
-            task.cancel()
+        ends = [asyncio.create_task(reader.read()) for reader, _ in streams]
+        await until(lambda: sum(end.done() for end in ends) >= 2, what="two are closed")
+        code, _, _ = await cluster.http.call("PUT", f"{place.url}/dwcp/v1/join", PIECE)
+        assert code == 403, "it was read, and only its token is missing"
         for _, writer in streams:
             writer.close()
+        await asyncio.gather(*ends, return_exceptions=True)
 
-        async def has_room() -> bool:
-            code, _, _ = await cluster.http.call("PUT", f"{place.url}/dwcp/v1/join", PIECE)
-            return code == 403  # only its token is missing
 
-        await cluster.http.eventually(has_room, what="there is room again")
+@in_loop
+async def test_strangers_take_no_places_of_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(documents, "CONNECTIONS_MAX", 2)
+    async with Tasks(tmp_path) as cluster, aiohttp.ClientSession() as http:
+        await cluster.bootstrap()
+        place = cluster.places[0]
+        for path in ("connect", "docs/connect"):
+            sockets = [await http.ws_connect(f"{place.url}/dwcp/v1/{path}") for _ in range(3)]
+            assert all([await socket.receive_bytes(timeout=20) for socket in sockets])

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+from dwcp import listener as ports
 from dwcp_replica.frames import HELLO_BYTES_MAX, FrameSocket, encode_frames
 from dwcp_replica.net.hello import PEER_PATH
-from dwcp_replica.net.server import STRANGERS_MAX
 from dwcp_replica.net.tls import client_context
 from replica.net.cluster import Dialing
 from replica.net.test_peers import Pair
@@ -26,17 +27,44 @@ def test_strangers_do_not_keep_a_member_out(
     replaces each one that is closed after 5 s. A member that redialed (after a restart or a broken
     link) used to be refused as "too-many-strangers" for as long as the attack lasted."""
     monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)  # none times out
+    monkeypatch.setattr(ports, "STRANGERS", replace(ports.STRANGERS, connections=32))
     pair = Pair(tmp_path)
 
     async def run() -> None:
         url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
         async with pair.listener() as listener, AsyncExitStack() as strangers:
             session = await strangers.enter_async_context(aiohttp.ClientSession())
-            for _ in range(STRANGERS_MAX):
+            for _ in range(32):
                 ws = await session.ws_connect(url, ssl=client_context())
                 strangers.push_async_callback(ws.close)
             async with Dialing(pair.client):
                 await until(lambda: listener.server.connected(1), what="the member")
+
+    asyncio.run(run())
+
+
+def test_strangers_do_not_evict_a_members_handshake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A distant member needs a round trip to answer the challenge. Strangers come meanwhile."""
+    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)
+    monkeypatch.setattr(ports, "STRANGERS", replace(ports.STRANGERS, connections=16))
+    pair = Pair(tmp_path)
+
+    async def run() -> None:
+        url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
+        elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
+        async with (
+            pair.listener() as listener,
+            aiohttp.ClientSession() as session,
+            aiohttp.ClientSession(connector=elsewhere) as strangers,
+            session.ws_connect(url, ssl=client_context()) as member,
+        ):
+            challenge = await member.receive_bytes(timeout=20)
+            waiting = [await strangers.ws_connect(url, ssl=client_context()) for _ in range(40)]
+            await member.send_bytes(pair.hello(challenge))
+            await until(lambda: listener.server.connected(1), what="the member")
+            assert listener.seen.refused["too-many-connections"] == len(waiting) + 1 - 16
 
     asyncio.run(run())
 

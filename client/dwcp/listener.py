@@ -1,0 +1,641 @@
+"""A listening port that limits the time and memory that its connections can take.
+
+A connection is a *stranger* until the server calls `trust`, usually because the caller has proved
+a key. Strangers and trusted connections are in separate pools, and each pool has its own limits:
+
+- Time. Received data reaches the protocol in slices. When a pool has used its time for this
+  iteration of the event loop, its connections queue. Strangers also get only a share of each
+  second. The queue is fair to addresses first, and then to the connections of one address.
+- Memory and connections. A full pool closes a connection of the address that uses the most. It
+  never refuses a newcomer, because then a full pool would keep everybody out.
+
+So a flood delays and disconnects only callers at the address that it comes from.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import logging
+import os
+import resource
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from time import monotonic, thread_time
+from typing import Any, Final, Generic, TypeVar, cast
+
+MIB: Final = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """What all connections of a pool may use together."""
+
+    connections: int
+    held_bytes: int
+    slice_bytes: int
+    turn_s: float
+    """The time in one iteration of the event loop."""
+    share: float | None = None
+    """The share of one core, after `burst_s` is used up. None allows all that others leave."""
+    burst_s: float = 0.5
+
+
+STRANGERS: Final = Limits(4096, 64 * MIB, slice_bytes=4096, turn_s=0.001, share=0.1)
+TRUSTED: Final = Limits(16_384, 256 * MIB, slice_bytes=8192, turn_s=0.01)
+ANSWER_BYTES_MAX: Final = 32 * MIB
+"""A larger answer counts as this large, so that a client can still read a very large range."""
+PAUSE_S_MAX: Final = 0.5
+"""The longest pause of a pool that has used its share. The kubelet waits 1 s for a probe."""
+_OPEN_S: Final = 0.0003
+"""About what it takes to set up a connection's transport and protocol, or TLS, and to close it."""
+_STEP_S: Final = 0.00003
+"""About what it takes to read and queue a slice."""
+_WAKE_S, _WAKE_BYTE_S = 0.001, 3e-6
+"""What a request may take after `Accepted.turn`, and how much more for each of its bytes."""
+_TLS_BYTES: Final = 48 * 1024
+"""About the memory of an idle TLS connection."""
+_FILES_MAX: Final = 65_536
+_ACCEPTS_MAX: Final = 256
+"""The connections that are accepted in one iteration of the event loop."""
+
+_log = logging.getLogger(__name__)
+_Item = TypeVar("_Item", "Accepted", "_Address")
+
+
+class _FairQueue(Generic[_Item]):
+    """Serves the item that has used the least time (start-time fair queueing, Goyal et al.)."""
+
+    def __init__(self) -> None:
+        self.items: dict[_Item, int] = {}
+        self._tickets: dict[int, _Item] = {}
+        self._heap: list[tuple[float, int]] = []
+        self._now_s = 0.0
+        self._count = itertools.count()
+
+    def push(self, item: _Item) -> None:
+        item.used_s = max(item.used_s, self._now_s)  # an idle item saves up nothing
+        ticket = self.items[item] = next(self._count)
+        self._tickets[ticket] = item
+        heapq.heappush(self._heap, (item.used_s, ticket))
+
+    def pop(self) -> _Item:
+        while True:
+            used_s, ticket = heapq.heappop(self._heap)
+            if (item := self._tickets.get(ticket)) is None:
+                continue
+            self.remove(item)
+            if item.used_s <= used_s:
+                self._now_s = used_s
+                return item
+            self.push(item)  # it was charged while it waited
+
+    def remove(self, item: _Item) -> None:
+        del self._tickets[self.items.pop(item)]
+        if not self.items:
+            self._heap.clear()
+
+
+@dataclass(slots=True, eq=False)
+class _Address:
+    """The connections of a pool that come from one IP address, the oldest first."""
+
+    connections: dict[Accepted, None] = field(default_factory=dict)
+    waiting: _FairQueue[Accepted] = field(default_factory=_FairQueue)
+    used_s: float = 0.0
+
+
+class Pool:
+    """Connections that share limits. `on_evict` gets the reason when a limit closes one."""
+
+    def __init__(self, limits: Limits, files: int, on_evict: Callable[[str], None]) -> None:
+        self.limits = limits
+        self.addresses: dict[str, _Address] = {}
+        self.clock = monotonic if limits.share is None else thread_time
+        """The exact clock needs a system call, which is too slow for trusted connections."""
+        self.count = 0
+        self.held_bytes = 0
+        self.is_free = True
+        """Nobody waits, and there is time left."""
+        self._on_evict = on_evict
+        self._count_max = min(limits.connections, files)
+        self._waiting: _FairQueue[_Address] = _FairQueue()
+        self._spent_s = 0.0
+        self._debt_s, self._debt_at_s = 0.0, monotonic()
+        self._loop = asyncio.get_running_loop()
+
+    def add(self, connection: Accepted) -> _Address:
+        """Add a connection. If there are too many, close the oldest of the largest address."""
+        if self.count >= self._count_max:
+            largest = max(self.addresses.values(), key=lambda one: len(one.connections))
+            self._evict(next(iter(largest.connections)), "too-many-connections")
+        address = self.addresses.get(connection.host) or _Address()
+        self.addresses[connection.host] = address
+        address.connections[connection] = None
+        self.count += 1
+        self.held_bytes += connection.held_bytes
+        return address
+
+    def remove(self, connection: Accepted) -> None:
+        """Forget a connection."""
+        address = connection.address
+        del address.connections[connection]
+        self.count -= 1
+        self.held_bytes -= connection.held_bytes
+        if not address.connections:
+            del self.addresses[connection.host]
+        if connection in address.waiting.items:
+            address.waiting.remove(connection)
+            if not address.waiting.items:
+                self._waiting.remove(address)
+
+    def _evict(self, connection: Accepted, reason: str) -> None:
+        self._on_evict(reason)
+        connection.abort()
+
+    def free_memory(self) -> None:
+        """Close the largest connections of the address that holds the most."""
+        while self.held_bytes > self.limits.held_bytes:
+            groups = (one.connections for one in self.addresses.values())
+            largest = max(groups, key=lambda group: sum(one.held_bytes for one in group))
+            self._evict(max(largest, key=lambda one: one.held_bytes), "too-much-memory")
+
+    def spend(self, cost_s: float) -> None:
+        """Count processor time. A negative amount is a refund."""
+        if cost_s < 0:
+            self._debt_s += cost_s
+            return
+        self._spent_s += cost_s
+        if self.is_free and self._spent_s >= self.limits.turn_s:
+            self.is_free = False
+            self._loop.call_soon(self._serve)
+
+    def queue(self, connection: Accepted) -> None:
+        """Call the connection's `step` when it is its turn."""
+        if connection in connection.address.waiting.items:
+            return
+        if not connection.address.waiting.items:
+            self._waiting.push(connection.address)
+        connection.address.waiting.push(connection)
+        if self.is_free:
+            self.is_free = False
+            self._loop.call_soon(self._serve)
+
+    def _pause_s(self) -> float:
+        """Settle the time that was spent. Returns how long the pool must wait for more."""
+        share, burst_s, now_s = self.limits.share, self.limits.burst_s, monotonic()
+        spent_s, self._spent_s = self._spent_s, 0.0
+        if share is None:  # a request takes ten iterations, so long ones must not follow each other
+            return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
+        debt_s = max(0.0, self._debt_s + spent_s - share * (now_s - self._debt_at_s))
+        self._debt_s, self._debt_at_s = min(debt_s, burst_s + share * PAUSE_S_MAX), now_s
+        return (self._debt_s - burst_s) / share
+
+    def _serve(self) -> None:
+        if (pause_s := self._pause_s()) > 0:
+            self._loop.call_later(max(pause_s, 0.001), self._serve)
+            return
+        if not self._waiting.items:
+            self.is_free = True
+            return
+        expected_s = 0.0
+        try:
+            while self._waiting.items and self._spent_s + expected_s < self.limits.turn_s:
+                address = self._waiting.pop()
+                connection = address.waiting.pop()
+                if address.waiting.items:
+                    self._waiting.push(address)
+                expected_s += connection.step()
+        finally:
+            self._loop.call_soon(self._serve)
+
+
+class Accepted(asyncio.Protocol, asyncio.Transport):
+    """One connection: the protocol of the real transport, and the transport of the server."""
+
+    def __init__(self, listener: Listener, accepted: socket.socket, host: str) -> None:
+        """Join the strangers. Even setting up the transport waits for its turn."""
+        self._listener = listener
+        self._socket: socket.socket | None = accepted
+        self._transport: asyncio.Transport = _NoTransport()
+        self._protocol: asyncio.Protocol | None = None
+        self._tls: _Ciphertext | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self._needs_tls = listener.context is not None
+        self._unread = bytearray()
+        self._turns: deque[tuple[asyncio.Future[None], int]] = deque()
+        self._is_paused, self._is_reading = False, True
+        self._request_bytes = self._unsent_bytes = 0
+        self._cost_s = 0.0
+        self.host = host
+        self.held_bytes = 0
+        self.used_s = 0.0
+        self.is_trusted = False
+        self._pool: Pool | None = listener.strangers
+        self.address = self._pool.add(self)
+        self._pool.queue(self)
+
+    # --- for the server --------------------------------------------------------------------------
+
+    def trust(self) -> None:
+        """Move to the pool of trusted connections. What it has cost is not held against others."""
+        if self.is_trusted or self._pool is None:
+            return
+        self._pool.spend(-self._cost_s)
+        if (tls := self._tls) is not None:
+            self._tls = None
+            tls.remove()
+        if self._transport.is_closing():
+            return
+        self._leave()
+        self.is_trusted, self.used_s = True, 0.0
+        self._pool = self._listener.trusted
+        self.address = self._pool.add(self)
+        self.update()
+
+    def exempt(self) -> None:
+        """Lift all limits, because the server has its own for this connection."""
+        self.trust()
+        self._leave()
+        if self._unread and self._protocol is not None:
+            data, self._unread = bytes(self._unread), bytearray()
+            self._protocol.data_received(data)
+        self.update()
+
+    def hold(self, size_bytes: int) -> None:
+        """Say how much memory the protocol holds. Until the next call, all new data is added."""
+        self._request_bytes = size_bytes
+        if (pool := self._pool) is not None:
+            size_bytes += len(self._unread) + self._unsent_bytes
+            if self._tls is not None:
+                size_bytes += _TLS_BYTES + len(self._tls.unread)
+            pool.held_bytes += size_bytes - self.held_bytes
+            self.held_bytes = size_bytes
+            if pool.held_bytes > pool.limits.held_bytes:
+                pool.free_memory()
+
+    def charge(self, cost_s: float) -> None:
+        """Count processor time that the server has spent on this connection."""
+        if self._pool is not None:
+            self._cost_s += cost_s
+            self.used_s += cost_s
+            self.address.used_s += cost_s
+            self._pool.spend(cost_s)
+
+    async def turn(self, size_bytes: int = 0) -> None:
+        """Wait until this connection may use the processor, for a request of this size."""
+        if self._pool is not None and not self._pool.is_free:
+            turn = asyncio.get_running_loop().create_future()
+            self._turns.append((turn, size_bytes))
+            self._pool.queue(self)
+            await turn
+
+    @property
+    def clock(self) -> Callable[[], float]:
+        """The clock by which to measure a cost."""
+        return monotonic if self._pool is None else self._pool.clock
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def step(self) -> float:
+        """Do the next piece of work. Returns the time that a task is now expected to take."""
+        assert self._pool is not None, "only a pool calls this"
+        expected_s, size, clock = 0.0, self._pool.limits.slice_bytes, self._pool.clock
+        began_s = clock() - _STEP_S
+        try:
+            if self._socket is not None:
+                self._opening = asyncio.create_task(self._open())
+                began_s -= _OPEN_S
+            elif self._turns:
+                expected_s = _WAKE_S + self._wake() * _WAKE_BYTE_S
+            elif self._needs_tls and self._tls is None:
+                self._tls = _Ciphertext(self, self._transport, self._unread)
+                self._unread = bytearray()
+                self._opening = asyncio.create_task(self._start_tls(self._tls))
+                began_s -= _OPEN_S
+            elif self._unread and not self._needs_tls and not self._is_paused:
+                data = bytes(self._unread[:size])
+                del self._unread[:size]
+                self._pass_on(data)
+            elif self._tls is not None:
+                self._tls.decrypt(size)
+        except Exception:  # a transport would close the connection, too
+            self.abort()
+            raise
+        self.charge(clock() - began_s)
+        self.update()
+        return expected_s
+
+    def _pass_on(self, data: bytes) -> None:
+        if self._protocol is None:
+            self._protocol = self._listener.protocol()
+            self._protocol.connection_made(self)
+        self._request_bytes += len(data)
+        self._protocol.data_received(data)
+
+    def update(self) -> None:
+        """Count the memory, queue for a turn, and stop or resume reading, as needed."""
+        self.hold(self._request_bytes)
+        pool, tls, may_read = self._pool, self._tls, not self._is_paused
+        if pool is not None and may_read and (self._unread or (tls is not None and tls.has_work)):
+            pool.queue(self)
+            may_read = self.is_trusted and len(self._unread) < pool.limits.slice_bytes
+        elif pool is not None and self._turns:
+            pool.queue(self)
+        if tls is not None:
+            tls.read_if(may_read)
+        elif may_read != self._is_reading and not self._transport.is_closing():
+            self._is_reading = may_read
+            (self._transport.resume_reading if may_read else self._transport.pause_reading)()
+
+    def _wake(self) -> int:
+        turn, size_bytes = self._turns.popleft()
+        if not turn.done():
+            turn.set_result(None)
+        return size_bytes
+
+    def _leave(self) -> None:
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            pool.remove(self)
+        while self._turns:
+            self._wake()
+
+    async def _open(self) -> None:
+        accepted, self._socket = self._socket, None
+        if accepted is None:
+            return
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, accepted)
+        except OSError:
+            accepted.close()
+            self.abort()
+
+    async def _start_tls(self, below: _Ciphertext) -> None:
+        loop, plain, context = asyncio.get_running_loop(), self._transport, self._listener.context
+        assert context is not None, "the port has TLS"
+        if plain.is_closing():
+            return
+        loop.call_soon(below.insert)  # after `start_tls` has set its protocol, before that reads
+        try:
+            with suppress(OSError):
+                secure = await loop.start_tls(plain, self, context, server_side=True)
+                if secure is not None and not plain.is_closing():
+                    self._transport, self._needs_tls, self._is_reading = secure, False, True
+                    self.update()
+        finally:
+            if self._needs_tls:
+                self.abort()
+
+    # --- asyncio.Protocol ------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See asyncio.Protocol."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
+        if self._pool is None:
+            asyncio.get_running_loop().call_soon(self.abort)
+
+    def data_received(self, data: bytes) -> None:
+        """Pass data on, at once if it is little and nobody waits."""
+        pool = self._pool
+        if pool is None:
+            if self._protocol is not None and not self._transport.is_closing():
+                self._protocol.data_received(data)
+        elif not self.is_trusted or self._unread or not pool.is_free or self._is_paused:
+            self._unread += data
+            self.update()
+        else:
+            began_s, size = monotonic(), pool.limits.slice_bytes
+            self._unread += data[size:]
+            self._pass_on(data[:size])
+            self.charge(monotonic() - began_s)
+            self.update()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See asyncio.Protocol."""
+        self._leave()
+        protocol, self._protocol, self._tls = self._protocol, None, None
+        self._unread.clear()
+        if protocol is not None:
+            protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        """Count the data that the client has not read."""
+        self._unsent_bytes = min(self._transport.get_write_buffer_size(), ANSWER_BYTES_MAX)
+        if self._protocol is not None:
+            self._protocol.pause_writing()
+        self.hold(self._request_bytes)
+
+    def resume_writing(self) -> None:
+        """See asyncio.Protocol."""
+        self._unsent_bytes = 0
+        self.hold(self._request_bytes)
+        if self._protocol is not None:
+            self._protocol.resume_writing()
+
+    # --- asyncio.Transport -----------------------------------------------------------------------
+
+    def pause_reading(self) -> None:
+        """See asyncio.Transport."""
+        self._is_paused = True
+        self.update()
+
+    def resume_reading(self) -> None:
+        """See asyncio.Transport."""
+        self._is_paused = False
+        self.update()
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """See asyncio.Transport."""
+        self._protocol = cast("asyncio.Protocol", protocol)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        """See asyncio.Transport."""
+        return self._protocol or asyncio.Protocol()
+
+    def write(self, data: Any) -> None:
+        """See asyncio.Transport."""
+        self._transport.write(data)
+
+    def get_write_buffer_size(self) -> int:
+        """See asyncio.Transport."""
+        return self._transport.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """See asyncio.Transport."""
+        self._transport.set_write_buffer_limits(high, low)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """See asyncio.Transport."""
+        return self._transport.get_extra_info(name, default)
+
+    def is_closing(self) -> bool:
+        """See asyncio.Transport."""
+        return self._transport.is_closing()
+
+    def close(self) -> None:
+        """Close after the last write. The connection counts until the client has read it."""
+        self._unread.clear()
+        if not self._transport.is_closing():
+            self._transport.close()
+
+    def abort(self) -> None:
+        """See asyncio.Transport."""
+        self._leave()
+        self._unread.clear()
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+        self._transport.abort()
+
+
+class _NoTransport(asyncio.Transport):
+    """The transport of a connection that has none yet."""
+
+    def is_closing(self) -> bool:
+        return True
+
+    def abort(self) -> None:
+        """There is nothing to close."""
+
+
+class _Ciphertext(asyncio.Protocol):
+    """Sits below a stranger's TLS protocol, so that the work of TLS waits for its turn, too.
+
+    Handshakes, key updates and empty records take time without producing any data.
+    """
+
+    def __init__(self, connection: Accepted, plain: asyncio.Transport, unread: bytearray) -> None:
+        self._connection, self._plain, self.unread = connection, plain, unread
+        self._tls: Any = None
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.unread) and self._tls is not None
+
+    def insert(self) -> None:
+        if not self._plain.is_closing():
+            self._tls = self._plain.get_protocol()
+            self._plain.set_protocol(self)
+            self._connection.update()
+
+    def remove(self) -> None:
+        while self.unread:
+            self.decrypt(len(self.unread))
+        if not self._plain.is_closing():
+            self._plain.set_protocol(self._tls)
+            self._plain.resume_reading()
+
+    def decrypt(self, size: int) -> None:
+        if self._plain.is_closing():
+            self.unread.clear()
+        elif self.has_work:
+            buffer = self._tls.get_buffer(size)
+            size = min(size, len(buffer), len(self.unread))
+            buffer[:size] = self.unread[:size]
+            del self.unread[:size]
+            self._tls.buffer_updated(size)
+
+    def read_if(self, wanted: bool) -> None:
+        if self._tls is not None and not self._plain.is_closing():
+            (self._plain.resume_reading if wanted else self._plain.pause_reading)()
+
+    def data_received(self, data: bytes) -> None:
+        self.unread += data
+        self._connection.update()
+
+    def eof_received(self) -> bool:
+        return bool(self._tls.eof_received())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._tls.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._tls.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._tls.resume_writing()
+
+
+class Listener:
+    """A port. `protocol` makes the protocol of a connection, whose transport is an `Accepted`.
+
+    `on_evict` gets a reason code whenever a limit closes a connection.
+    """
+
+    def __init__(
+        self,
+        protocol: Callable[[], asyncio.Protocol],
+        context: ssl.SSLContext | None,
+        on_evict: Callable[[str], None],
+    ) -> None:
+        self.protocol = protocol
+        self.context = context
+        files = _raise_file_limit()  # callers must not take those that the disk and peers need
+        self.strangers = Pool(STRANGERS, files // 8, on_evict)
+        self.trusted = Pool(TRUSTED, files // 2, on_evict)
+        self._sockets: list[socket.socket] = []
+        self._loop = asyncio.get_running_loop()
+
+    async def start(self, host: str, port: int, *, shared: bool = False) -> int:
+        """Listen, and return the port. Other processes can use a `shared` one. Raises OSError."""
+        bound = await self._loop.create_server(
+            asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
+        )
+        self._sockets = [socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets]
+        bound.close()
+        for listening in self._sockets:
+            listening.setblocking(False)  # noqa: FBT003 the library's signature
+            listening.listen(STRANGERS.connections)
+            self._watch(listening)
+        return int(self._sockets[0].getsockname()[1])
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening in self._sockets:
+            self._loop.add_reader(listening.fileno(), self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Empty the kernel's queue, which is not fair. uvloop takes one per iteration."""
+        for _ in range(_ACCEPTS_MAX):
+            try:
+                accepted, peer = listening.accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError as error:  # for example, the process has too many open files
+                _log.warning("cannot accept connections: %s", error)
+                self._loop.remove_reader(listening.fileno())
+                self._loop.call_later(1.0, self._watch, listening)
+                return
+            Accepted(self, accepted, peer[0])
+
+    def stop(self) -> None:
+        """Accept no more connections."""
+        while self._sockets:
+            listening = self._sockets.pop()
+            self._loop.remove_reader(listening.fileno())
+            listening.close()
+
+    def abort(self) -> None:
+        """Drop the strangers that the server has not closed, for example in a handshake."""
+        for address in list(self.strangers.addresses.values()):
+            for connection in list(address.connections):
+                connection.abort()
+
+
+def _raise_file_limit() -> int:
+    """Allow as many open files as the system does, as Go programs do. Returns the limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return wanted
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except (OSError, ValueError):
+        return soft
+    return wanted
