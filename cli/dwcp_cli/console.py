@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+import signal
+import ssl
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -49,25 +52,32 @@ def console(
     The operator's chart runs this command if console.enabled is set. For a local cluster, open the
     address that `dwcp up` prints.
     """
-    from aiohttp import web
-
     from dwcp.certificates import renewing_context
 
     tls = tls_files(tls_certificate, tls_key, None)
     try:
-        web.run_app(
-            _application(api_server, api_authority),
-            # Tokens must not cross the network unencrypted.
-            host="127.0.0.1" if tls is None else None,
-            port=port,
-            ssl_context=None if tls is None else renewing_context(tls),
-            handler_cancellation=True,
-            shutdown_timeout=1,
-            access_log=None,
-            print=lambda _: click.echo(f"The console listens on port {port}."),
-        )
+        context = None if tls is None else renewing_context(tls)
+        asyncio.run(_serve(_application(api_server, api_authority), port, context))
     except OSError as error:
         raise click.ClickException(f"cannot start the console: {error}") from None
+
+
+async def _serve(
+    app: Awaitable[web.Application], port: int, context: ssl.SSLContext | None
+) -> None:
+    from dwcp.http_server import HttpServer, runner_of
+
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    server = HttpServer(runner_of(await app, shutdown_s=1))
+    try:
+        # Tokens must not cross the network unencrypted.
+        await server.start("127.0.0.1" if context is None else "", port, context)
+        click.echo(f"The console listens on port {port}.")
+        await stop.wait()
+    finally:
+        await server.close()
 
 
 async def _application(api_server: str, authority: Path) -> web.Application:

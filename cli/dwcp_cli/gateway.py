@@ -225,8 +225,6 @@ def _servers() -> tuple[type[RpcServer], type[Gateway]]:
 async def _serve(options: Options) -> None:
     from multiprocessing import parent_process
 
-    from aiohttp import web
-
     from dwcp.console.server import Console
     from dwcp.console.site import GatewaySite
     from dwcp.garbage_collection import collect_rarely
@@ -234,6 +232,7 @@ async def _serve(options: Options) -> None:
     from dwcp.gateway.health import probes_runner
     from dwcp.gateway.metrics import GatewayMetrics
     from dwcp.gateway.port import open_port
+    from dwcp.http_server import HttpServer
 
     rpc_server, json_server = _servers()
     stop = asyncio.Event()
@@ -252,10 +251,9 @@ async def _serve(options: Options) -> None:
             open_port(runner, rpc, *options.listen, options.tls, shared=options.worker is not None)
         )
         if options.probes is not None:
-            probes = probes_runner(backends.own, metrics)
-            await probes.setup()
-            stack.push_async_callback(probes.cleanup)
-            await web.TCPSite(probes, *options.probes).start()
+            probes = HttpServer(probes_runner(backends.own, metrics), metrics.evicted)
+            stack.push_async_callback(probes.close)
+            await probes.start(*options.probes)
         host = options.listen[0]
         scheme = "http" if options.tls is None else "https"
         url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"

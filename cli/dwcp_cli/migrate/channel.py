@@ -18,7 +18,8 @@ from google.protobuf.message import Message
 
 from dwcp import errors
 from dwcp.gateway import http2
-from dwcp.gateway.http2 import Connection, Stream, frame, header_block
+from dwcp.gateway.http2 import Connection, Stream, frame
+from dwcp.gateway.http2_headers import header_block
 from dwcp.gateway.services import METHODS
 
 CONNECT_S: Final = 2.0
@@ -28,7 +29,6 @@ CANCEL: Final = 8
 """The HTTP/2 error code for a cancelled call."""
 DEADLINE_EXCEEDED, UNAVAILABLE, UNAUTHENTICATED = 4, 14, 16
 _PREFIX: Final = struct.Struct(">BL")
-_RESET: Final = struct.Struct(">L")
 
 
 class Call(Stream):
@@ -113,8 +113,8 @@ class ClientConnection(Connection):
 
     def close_call(self, call: Call) -> None:
         """Forget a call, and tell the server if it's still working on it."""
-        if self._streams.pop(call.number, None) is not None and not self.transport.is_closing():
-            self._send(frame(http2.RST_STREAM, 0, call.number, _RESET.pack(CANCEL)))
+        if call.number in self._streams:
+            self.reset(call.number, CANCEL)
 
     def _push(self, stream: Stream) -> None:
         super()._push(stream)
@@ -123,14 +123,16 @@ class ClientConnection(Connection):
             stream.last = False
             self._send(frame(http2.DATA, http2.END_STREAM, stream.number))
 
-    def _on_block(self, number: int, headers: dict[bytes, bytes], *, ended: bool) -> None:
+    def _on_block(
+        self, number: int, headers: dict[bytes, bytes], _size: int, *, ended: bool
+    ) -> None:
         stream = self._streams.get(number)
         if stream is None:
             return
         stream.headers = {**stream.headers, **headers}
-        if ended:
-            del self._streams[number]
         stream.arrived(b"", ended=ended)
+        if ended:
+            self._forget(stream)
 
     def _forget(self, stream: Stream) -> None:
         super()._forget(stream)

@@ -97,12 +97,12 @@ class _Http(Gateway):
         super().__init__(_Clients(proxy), metrics)
         self._proxy = proxy
 
-    async def _health(self, _request: web.Request) -> web.Response:
+    async def _why_unhealthy(self, *, serializable: bool) -> str | None:  # noqa: ARG002 both alike
         try:
             await header_of(self._proxy.roles.leader)
         except errors.DWCPError as error:
-            return web.json_response({"health": "false", "reason": str(error)}, status=503)
-        return web.json_response({"health": "true", "reason": ""})
+            return str(error)
+        return None
 
     async def _show_metrics(self, _request: web.Request) -> web.Response:
         text = generate_latest(self._metrics.registry)

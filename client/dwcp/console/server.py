@@ -40,13 +40,17 @@ from dwcp.console.documents import DocumentEdit
 from dwcp.console.evidence import Judge, proofs
 from dwcp.console.guard import HEADERS, Handler, end_session, refusal, set_session
 from dwcp.console.monitor import Monitor
-from dwcp.console.site import Site
+from dwcp.console.site import Site, method_of
 from dwcp.gateway.backend import Backend, code_of
+from dwcp.gateway.backends import FOR_STRANGERS
 from dwcp.gateway.tokens import TOKEN_S
+from dwcp.http_server import trust
 from dwcp.wire.decoders import json_decoder_of
 
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
+LOGIN_BYTES_MAX: Final = 32 * 1024
+"""The limit for a body without credentials. It holds a Kubernetes token of 16 KiB."""
 BEAT_S: Final = 2.0
 """How often a stream checks that its browser is still there, and its user still has the right."""
 STATUS: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 409, 11: 409, 12: 501, 16: 401}
@@ -124,6 +128,10 @@ class Console:
         try:
             if request.match_info.http_exception is None:
                 await self._site.admit(request)
+                if method_of(request) in FOR_STRANGERS:
+                    request = request.clone(client_max_size=LOGIN_BYTES_MAX)
+                else:
+                    trust(request)
             return await handler(request)
         except msgspec.DecodeError as error:
             return _problem(400, str(error))

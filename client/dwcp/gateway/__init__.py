@@ -16,5 +16,6 @@ acts as that client. Bind it to localhost or run it as a sidecar.
 | `batches` | batches the waiting requests of a stream |
 | `etcd_snapshot`, `bolt` | a snapshot that etcd can restore |
 | `services` | which function answers which method, and under which path |
+| `port`, `http2`, `http2_headers` | one port for both versions of HTTP; HTTP/2 |
 | `rpc`, `server` | gRPC; HTTP with its limits, errors, health and metrics |
 """

@@ -30,6 +30,8 @@ UINT64: Final = 2**64
 TOO_LARGE: Final = "etcdserver: request is too large"
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit: 1.5 MiB, plus room for the encoding."""
+SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
+"""The limit for a request that needs no credentials: signing in."""
 
 _Response = TypeVar("_Response")
 
@@ -136,12 +138,12 @@ class Backend:
         return self._empty
 
 
-def check_size(size_bytes: int) -> None:
+def check_size(size_bytes: int, bytes_max: int = REQUEST_BYTES_MAX) -> None:
     """Refuse a message that is too large, with the same text as etcd."""
-    if size_bytes > REQUEST_BYTES_MAX:
+    if size_bytes > bytes_max:
         raise errors.Refused(
             errors.RESOURCE_EXHAUSTED,
-            f"grpc: received message larger than max ({size_bytes} vs. {REQUEST_BYTES_MAX})",
+            f"grpc: received message larger than max ({size_bytes} vs. {bytes_max})",
         )
 
 

@@ -19,7 +19,7 @@ from dwcp.directory import CLIENT_KEY_FILE
 from dwcp.gateway.account_store import open_accounts
 from dwcp.gateway.backend import Backend
 from dwcp.gateway.logins import Logins
-from dwcp.gateway.rights import AccountRights, FileRights, Need, need_of
+from dwcp.gateway.rights import NEEDS, AccountRights, FileRights, Need, need_of
 from dwcp.gateway.tokens import Caller
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.signing import ZERO_HASH, Scope, digest
@@ -28,6 +28,8 @@ _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"
 """The folder of a data directory with the keys of further clients, NAME.key."""
 CALLERS_REMEMBERED_MAX: Final = 1024
+FOR_STRANGERS: Final = frozenset(name for name, need in NEEDS.items() if need is Need.ANYONE)
+"""The methods that need no credentials."""
 
 
 class Backends:

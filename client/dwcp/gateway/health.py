@@ -10,6 +10,9 @@ The probes have their own plain HTTP port, because a kubelet has no client certi
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -21,8 +24,34 @@ from dwcp import errors
 from dwcp.gateway.account_store import UNKNOWN
 from dwcp.gateway.backend import Backend
 from dwcp.gateway.metrics import GatewayMetrics
+from dwcp.http_server import runner_of
 
 HEALTH_TIMEOUT_MS: Final = 3000
+CHECK_GAP_S: Final = 0.1
+SHUTDOWN_S: Final = 0.5
+
+
+class SharedCheck:
+    """Starts a check at most once in CHECK_GAP_S, because anybody may ask for one.
+
+    A caller gets the result of a check that began after it asked, so no answer is stale.
+    """
+
+    def __init__(self, check: Callable[[], Awaitable[str | None]]) -> None:
+        self._check = check
+        self._next: asyncio.Task[str | None] | None = None
+        self._due_s = 0.0
+
+    async def result(self) -> str | None:
+        """Wait for the next check."""
+        if self._next is None:
+            self._next = asyncio.create_task(self._run())
+        return await asyncio.shield(self._next)
+
+    async def _run(self) -> str | None:
+        await asyncio.sleep(self._due_s - time.monotonic())
+        self._next, self._due_s = None, time.monotonic() + CHECK_GAP_S
+        return await self._check()
 
 
 async def why_unhealthy(backend: Backend, *, serializable: bool) -> str | None:
@@ -60,13 +89,14 @@ def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
 
 
 def probes_runner(backend: Backend, metrics: GatewayMetrics) -> web.AppRunner:
-    """The aiohttp runner for the probes."""
+    """The aiohttp runner for the probes, for an `HttpServer`."""
+    check = SharedCheck(partial(why_unhealthy, backend, serializable=True))
 
     async def livez(_request: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
     async def readyz(_request: web.Request) -> web.Response:
-        reason = await why_unhealthy(backend, serializable=True)
+        reason = await check.result()
         body = msgspec.json.encode({"ready": reason is None, "reason": reason or ""})
         status = 200 if reason is None else 503
         return web.Response(body=body, status=status, content_type="application/json")
@@ -78,4 +108,4 @@ def probes_runner(backend: Backend, metrics: GatewayMetrics) -> web.AppRunner:
     app.router.add_get("/livez", livez)
     app.router.add_get("/readyz", readyz)
     app.router.add_get("/metrics", scrape)
-    return web.AppRunner(app, access_log=None)
+    return runner_of(app, SHUTDOWN_S)

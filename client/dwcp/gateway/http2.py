@@ -7,6 +7,9 @@ other may send before the next window update (flow control), per stream and per 
 We parse frames ourselves because grpcio can't take over an accepted connection, so it can't share a
 port; `h2` needs several times the processor time for a call; and `zttp` closes a connection after
 4,096 calls. The `hpack` library compresses headers.
+
+The port (dwcp.listener) limits a connection's time and memory. For that, no frame may take time in
+proportion to the number of streams, and the connection reports the memory that it holds.
 """
 
 from __future__ import annotations
@@ -14,37 +17,38 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, Protocol, cast
 
 import hpack
 
+from dwcp.gateway.http2_headers import header_fields, is_request
+from dwcp.listener import ANSWER_BYTES_MAX
+
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that a client sends."""
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
-    0,
-    1,
-    3,
-    4,
-    6,
-    7,
-    8,
-    9,
-)
+DATA, HEADERS, STREAM_PRIORITY, RST_STREAM, SETTINGS = range(5)
+PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _LAST_HEADERS: Final = END_HEADERS | END_STREAM
 
-NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, FRAME_SIZE_ERROR = 0, 1, 3, 6
+NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0, 1, 3, 5, 6
 REFUSED_STREAM, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 9, 11
 
 FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame, in both directions. Every client accepts this size."""
-HEADERS_BYTES_MAX: Final = 65_536
-STREAMS_MAX: Final = 65_536
+HEADERS_BYTES_MAX: Final = 32_768
+STREAMS_MAX: Final = 32_768
 """Concurrent streams per connection. etcd has no limit, and some clients use one per watch."""
 STREAM_WINDOW: Final = 4 * 1024 * 1024
 """Bytes that a client may send on a stream before we read them: more than the largest request."""
 CONNECTION_WINDOW: Final = 32 * 1024 * 1024
+REQUESTS_BYTES_MAX: Final = 128 * 1024 * 1024
+"""The memory for a connection's open streams and unread requests. A stream beyond it is reset.
+
+Flow control cannot limit this: a client may fill any window with halves of its requests.
+"""
 DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
@@ -52,17 +56,23 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
 _CACHED_BLOCKS_MAX: Final = 64
-_REFERENCES: Final = bytes(range(129, 255))
-"""The fields that are one byte: an index of the table (RFC 7541, section 6.1)."""
-_REFERENCES_MAX: Final = 16
-_TABLE_SIZE_UPDATE: Final = 0b001
+_STREAM_BYTES: Final = 1024
+"""About the memory of a stream, without its headers and data."""
+_RESETS_MAX: Final = 1024
+_CANCELLATIONS_MAX: Final = 64
+_MALFORMED: Final = b""
+"""No field has this name. It marks headers that are not a well-formed request."""
 
 _FRAME: Final = struct.Struct(">HBBBL")
 """Length in 16 and 8 bits, type, flags, stream."""
 _FRAME_BYTES: Final = _FRAME.size
 _SETTING: Final = struct.Struct(">HL")
 _NUMBER: Final = struct.Struct(">L")
-_SETTINGS_STREAMS, _SETTINGS_WINDOW, _SETTINGS_HEADERS = 3, 4, 6
+_SETTINGS_PUSH, _SETTINGS_STREAMS, _SETTINGS_WINDOW = 2, 3, 4
+_SETTINGS_FRAME, _SETTINGS_HEADERS = 5, 6
+_CONTROL_BYTES: Final = {STREAM_PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+_FOR_CONNECTION: Final = (SETTINGS, PING, GOAWAY)
+_FOR_STREAM: Final = (STREAM_PRIORITY, RST_STREAM)
 
 
 class Http2Error(Exception):
@@ -77,44 +87,6 @@ def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"")
     """Encode a frame."""
     size = len(payload)
     return _FRAME.pack(size >> 8, size & 255, kind, flags, number) + payload
-
-
-def header_block(*fields: tuple[bytes, bytes]) -> bytes:
-    """Fields without compression (RFC 7541, section 6.2.2): the same bytes on every connection."""
-    block = bytearray()
-    for field in fields:
-        block.append(0)
-        for text in field:
-            block += _length(len(text)) + text
-    return bytes(block)
-
-
-def header_fields(decoder: hpack.Decoder, block: bytes) -> dict[bytes, bytes]:
-    """Decode a header block. Raises hpack.HPACKError.
-
-    A call with a deadline has a new `grpc-timeout` field, so its block is never the same. Most
-    fields before it are references of one byte, and looking them up here halves the time.
-    """
-    rest = block.lstrip(_REFERENCES)
-    references = block[: len(block) - len(rest)]
-    if len(references) > _REFERENCES_MAX or (rest and rest[0] >> 5 == _TABLE_SIZE_UPDATE):
-        references, rest = b"", block  # the library enforces its limits only for what it sees
-    known = decoder.header_table.get_by_index
-    found = dict([known(byte & 127) for byte in references])
-    if rest:
-        found.update(decoder.decode(rest, raw=True))
-    return found
-
-
-def _length(size: int) -> bytes:
-    """RFC 7541, section 5.1, with a prefix of 7 bits."""
-    if size < 127:
-        return bytes((size,))
-    found, rest = bytearray((127,)), size - 127
-    while rest >= 128:
-        found.append(rest % 128 + 128)
-        rest //= 128
-    return bytes((*found, rest))
 
 
 class Work(Protocol):
@@ -135,15 +107,17 @@ class Stream:
         "begun",
         "body",
         "connection",
+        "credit",
         "ended",
         "headers",
+        "held_bytes",
+        "missing_bytes",
         "number",
         "on_ready",
         "ready_bytes",
         "tail",
         "unsent",
         "unsent_bytes",
-        "window",
         "work",
     )
 
@@ -163,7 +137,12 @@ class Stream:
         self.ready_bytes = STREAM_WINDOW
         self.work: Work | None = None
         """Cancelled when the client cancels the call."""
-        self.window = connection.stream_window
+        self.credit = 0
+        """The window for our data, minus the initial window, which the client can change."""
+        self.held_bytes = 0
+        """What the stream adds to the connection's `requests_bytes`."""
+        self.missing_bytes = int(headers.get(b"content-length", -1))
+        """The rest of the body, if the client has announced its length. Otherwise negative."""
         self.unsent: list[memoryview] = []
         self.unsent_bytes = 0
         self.tail = b""
@@ -185,10 +164,17 @@ class Stream:
         found = bytes(self.body[:count])
         del self.body[:count]
         self._taken += count
+        self.reserve(-count)
         if self._taken >= STREAM_WINDOW // 2 and not self.ended:
             self.connection.allow(self.number, self._taken)
             self._taken = 0
         return found
+
+    def reserve(self, size_bytes: int) -> None:
+        """Count memory against the connection, until the stream ends."""
+        if self.held_bytes:
+            self.held_bytes += size_bytes
+            self.connection.requests_bytes += size_bytes
 
     @property
     def is_full(self) -> bool:
@@ -225,6 +211,13 @@ class Connection(asyncio.Protocol):
     def __init__(self, accept: Callable[[Stream], None]) -> None:
         self._accept = accept
         self._streams: dict[int, Stream] = {}
+        self._blocked: dict[int, Stream] = {}
+        """The streams that have unsent data."""
+        self._may_push = False
+        self._resets: dict[int, None] = {}
+        """The streams that we have reset last. Frames for them may still be on their way."""
+        self.requests_bytes = 0
+        self._answers_bytes = 0
         self._drained: asyncio.Future[None] | None = None
         self._last = 0
         self._closing = False
@@ -237,6 +230,7 @@ class Connection(asyncio.Protocol):
         self.stream_window = DEFAULT_WINDOW
         self._received = 0
         self._out: list[bytes] = []
+        self._pushed_bytes = 0
         self._pong_due_s = 0.0
         self._pong = b""
         self._pong_timer: asyncio.TimerHandle | None = None
@@ -267,7 +261,10 @@ class Connection(asyncio.Protocol):
         try:
             while (start := at + _FRAME_BYTES) <= end:
                 high, low, kind, flags, number = _FRAME.unpack_from(data, at)
-                if (following := start + (high << 8 | low)) > end:
+                if (size := high << 8 | low) > FRAME_BYTES_MAX:
+                    self.close(FRAME_SIZE_ERROR, f"frames have up to {FRAME_BYTES_MAX} bytes")
+                    return
+                if (following := start + size) > end:
                     break
                 at = following
                 number, payload = number & WINDOW_MAX, data[start:at]
@@ -283,17 +280,17 @@ class Connection(asyncio.Protocol):
             self.close(error.code, str(error))
             return
         self._rest = data[at:]
-        if len(self._rest) > 2 * FRAME_BYTES_MAX:
-            self.close(FRAME_SIZE_ERROR, f"frames have up to {FRAME_BYTES_MAX} bytes")
+        if self._may_push:
+            self._push_all()
         if self._received >= CONNECTION_WINDOW // 2:
             self.allow(0, self._received)
             self._received = 0
+        self._report()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 the protocol's name
         """Cancel all calls."""
         self._closing = True
-        for stream in list(self._streams.values()):
-            self._forget(stream)
+        self._forget_some()
 
     def pause_writing(self) -> None:
         """Stop reading from a client that doesn't read: even its pings need answers."""
@@ -304,6 +301,7 @@ class Connection(asyncio.Protocol):
         """Resume, because the client is reading again."""
         self.full = False
         self.transport.resume_reading()
+        self._loop.call_soon(self._push_all)  # a transport must not be written to in this call
         for stream in self._streams.values():
             stream.woken()
 
@@ -332,6 +330,18 @@ class Connection(asyncio.Protocol):
         """Extend the client's window for a stream, or for the connection (stream 0)."""
         self._send(frame(WINDOW_UPDATE, 0, number, _NUMBER.pack(count)))
 
+    def reset(self, number: int, code: int) -> None:
+        """End a stream with an error code, and cancel its call if there is one."""
+        self._send(frame(RST_STREAM, 0, number, _NUMBER.pack(code)))
+        self._resets[number] = None
+        if len(self._resets) > _RESETS_MAX:
+            del self._resets[next(iter(self._resets))]
+        if (stream := self._streams.get(number)) is not None:
+            self._forget(stream)
+
+    def hold(self, size_bytes: int) -> None:
+        """Called with the memory that the connection holds, whenever it may have changed."""
+
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
         """See Stream.answer. Data beyond the client's windows is sent later."""
         number, size, pack = stream.number, len(data), _FRAME.pack
@@ -343,17 +353,19 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
         if head:
             out += (pack(len(head) >> 8, len(head) & 255, HEADERS, END_HEADERS, number), head)
-        if stream.unsent or size > self._window or size > stream.window or size > FRAME_BYTES_MAX:
+        window = self.stream_window + stream.credit
+        if stream.unsent or size > self._window or size > window or size > FRAME_BYTES_MAX:
             if data:
                 stream.unsent.append(memoryview(data))
-                stream.unsent_bytes += size
+                self._count_unsent(stream, size)
             stream.tail = tail
             self._push(stream)
+            self._report()
             return
         if size:
             out += (pack(size >> 8, size & 255, DATA, 0, number), data)
             self._window -= size
-            stream.window -= size
+            stream.credit -= size
         if tail:
             out += (pack(len(tail) >> 8, len(tail) & 255, HEADERS, _LAST_HEADERS, number), tail)
             self._finish(stream)
@@ -361,24 +373,28 @@ class Connection(asyncio.Protocol):
     # --- frames ----------------------------------------------------------------------------------
 
     def _on_control(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if kind == CONTINUATION:
-            raise Http2Error(PROTOCOL_ERROR, "a continuation of nothing")
+        if kind in (CONTINUATION, PUSH_PROMISE):
+            raise Http2Error(PROTOCOL_ERROR, f"a frame of type {kind} is not allowed here")
+        if kind in (_FOR_CONNECTION if number else _FOR_STREAM):
+            raise Http2Error(PROTOCOL_ERROR, f"a frame of type {kind} can't have stream {number}")
+        if len(payload) != _CONTROL_BYTES.get(kind, len(payload)):
+            raise Http2Error(FRAME_SIZE_ERROR, f"a frame of type {kind} has a wrong length")
+        if number > self._last and kind in (WINDOW_UPDATE, RST_STREAM):
+            raise Http2Error(PROTOCOL_ERROR, f"stream {number} was never opened")
         if kind == WINDOW_UPDATE:
-            self._on_window(number, _only_number(payload))
+            self._on_window(number, _first_number(payload))
         elif kind == RST_STREAM:
-            _only_number(payload)
             if (stream := self._streams.get(number)) is not None:
                 self._forget(stream)
-        elif kind == PING:
-            if len(payload) != 8:
-                raise Http2Error(FRAME_SIZE_ERROR, "a ping has 8 bytes")
-            if not flags & ACK:
-                self._on_ping(payload)
-        elif kind == SETTINGS and not flags & ACK:
-            self._on_settings(payload)
+        elif kind == PING and not flags & ACK:
+            self._on_ping(payload)
+        elif kind == SETTINGS:
+            self._on_settings(flags, payload)
+        elif kind == STREAM_PRIORITY:
+            _check_priority(number, payload)
         elif kind == GOAWAY:
             self._closing = True
-        # other frame types are irrelevant to a server, and unknown ones must be ignored
+        # frames of unknown types must be ignored
 
     def _on_ping(self, payload: bytes) -> None:
         """Answer at once, unless the previous answer was a moment ago.
@@ -406,21 +422,34 @@ class Connection(asyncio.Protocol):
         if stream is None:
             if number > self._last or number == 0:
                 raise Http2Error(PROTOCOL_ERROR, "data without a stream")
-            return  # the call was already answered or cancelled
+            if number not in self._resets:
+                self.reset(number, STREAM_CLOSED)
+            return
         if flags & PADDED:
             payload = _unpadded(payload)
-        if stream.ended or len(stream.body) + len(payload) > STREAM_WINDOW:
+        size, ended = len(payload), bool(flags & END_STREAM)
+        if len(stream.body) + size > STREAM_WINDOW:
             raise Http2Error(FLOW_CONTROL_ERROR, "more data than was allowed")
-        stream.arrived(payload, ended=bool(flags & END_STREAM))
+        missing, stream.missing_bytes = stream.missing_bytes, stream.missing_bytes - size
+        if stream.ended:
+            self.reset(number, STREAM_CLOSED)
+        elif missing >= 0 and (size > missing or (ended and size < missing)):
+            self.reset(number, PROTOCOL_ERROR)
+        elif self.requests_bytes + size > REQUESTS_BYTES_MAX:
+            self.reset(number, ENHANCE_YOUR_CALM)
+        else:
+            stream.reserve(size)
+            stream.arrived(payload, ended=ended)
 
     def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
         if flags & PADDED:
             payload = _unpadded(payload)
         if flags & PRIORITY:
+            _check_priority(number, payload)
             payload = payload[5:]
         if flags & END_HEADERS:
             headers = self._blocks.get(payload) or self._decoded(payload)
-            self._on_block(number, headers, ended=bool(flags & END_STREAM))
+            self._on_block(number, headers, len(payload), ended=bool(flags & END_STREAM))
         else:
             self._open = (number, flags, bytearray(payload))
 
@@ -434,26 +463,37 @@ class Connection(asyncio.Protocol):
             raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
         if flags & END_HEADERS:
             self._open = None
-            self._on_block(
-                number, self._decoded(bytes(block)), ended=bool(first_flags & END_STREAM)
-            )
+            headers = self._decoded(bytes(block))
+            self._on_block(number, headers, len(block), ended=bool(first_flags & END_STREAM))
 
-    def _on_block(self, number: int, headers: dict[bytes, bytes], *, ended: bool) -> None:
+    def _on_block(
+        self, number: int, headers: dict[bytes, bytes], size: int, *, ended: bool
+    ) -> None:
         stream = self._streams.get(number)
         if stream is None and number > self._last and number % 2 == 1:
             self._last = number
-            if self._closing or len(self._streams) >= STREAMS_MAX:
-                self._send(frame(RST_STREAM, 0, number, _NUMBER.pack(REFUSED_STREAM)))
-                return
-            stream = self._streams[number] = Stream(self, number, headers, ended=ended)
-            self._accept(stream)
-            if ended:
-                stream.arrived(b"", ended=True)
+            held_bytes = _STREAM_BYTES + 2 * size + 64 * len(headers)
+            if _MALFORMED in headers:
+                self.reset(number, PROTOCOL_ERROR)
+            elif self._closing or len(self._streams) >= STREAMS_MAX:
+                self.reset(number, REFUSED_STREAM)
+            elif self.requests_bytes + held_bytes > REQUESTS_BYTES_MAX:
+                self.reset(number, ENHANCE_YOUR_CALM)
+            else:
+                stream = self._streams[number] = Stream(self, number, headers, ended=ended)
+                stream.held_bytes = held_bytes
+                self.requests_bytes += held_bytes
+                self._accept(stream)
+                if ended:
+                    stream.arrived(b"", ended=True)
         elif stream is None:
-            if number > self._last or number % 2 == 0:
-                raise Http2Error(PROTOCOL_ERROR, f"a client can't open stream {number}")
-        elif stream.ended or not ended:
-            raise Http2Error(PROTOCOL_ERROR, "headers in the middle of a stream")
+            if number not in self._resets:
+                code = PROTOCOL_ERROR if number % 2 == 0 else STREAM_CLOSED
+                raise Http2Error(code, f"a client can't open stream {number}")
+        elif stream.ended:
+            self.reset(number, STREAM_CLOSED)
+        elif not ended or stream.missing_bytes > 0 or any(name[:1] == b":" for name in headers):
+            self.reset(number, PROTOCOL_ERROR)  # they are not trailers
         else:
             stream.arrived(b"", ended=True)
 
@@ -464,51 +504,63 @@ class Connection(asyncio.Protocol):
         (all bytes above 127) keeps its meaning until another block changes the table.
         """
         try:
-            found = header_fields(self._decoder, block)
+            fields = header_fields(self._decoder, block)
         except hpack.HPACKError as error:
             raise Http2Error(COMPRESSION_ERROR, str(error)) from None
+        found = dict(fields)
+        if not is_request(fields, found):
+            found[_MALFORMED] = b""
         if min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
             self._blocks.clear()
         else:
             self._blocks[block] = found
         return found
 
-    def _on_settings(self, payload: bytes) -> None:
-        if len(payload) % _SETTING.size:
+    def _on_settings(self, flags: int, payload: bytes) -> None:
+        if len(payload) % _SETTING.size or (flags & ACK and payload):
             raise Http2Error(FRAME_SIZE_ERROR, "the settings have a wrong length")
+        if flags & ACK:
+            return
         for name, value in _SETTING.iter_unpack(payload):
             if name == _SETTINGS_WINDOW:
                 if value > WINDOW_MAX:
                     raise Http2Error(FLOW_CONTROL_ERROR, "a window is too large")
-                change, self.stream_window = value - self.stream_window, value
-                for stream in self._streams.values():
-                    stream.window += change
+                self.stream_window, self._may_push = value, True
+            elif (name == _SETTINGS_PUSH and value > 1) or (
+                name == _SETTINGS_FRAME and not FRAME_BYTES_MAX <= value < 2**24
+            ):
+                raise Http2Error(PROTOCOL_ERROR, f"setting {name} can't be {value}")
         self._send(frame(SETTINGS, ACK, 0))
-        self._push_all()
 
     def _on_window(self, number: int, count: int) -> None:
+        if count == 0:
+            raise Http2Error(PROTOCOL_ERROR, "a window can't grow by 0")
         if number == 0:
             self._window += count
             if self._window > WINDOW_MAX:
                 raise Http2Error(FLOW_CONTROL_ERROR, "the window is too large")
-            self._push_all()
+            self._may_push = True
         elif (stream := self._streams.get(number)) is not None:
-            stream.window += count
-            if stream.window > WINDOW_MAX:
-                raise Http2Error(FLOW_CONTROL_ERROR, "a stream's window is too large")
-            self._push(stream)
+            stream.credit += count
+            if self.stream_window + stream.credit > WINDOW_MAX:
+                self.reset(number, FLOW_CONTROL_ERROR)
+            else:
+                self._push(stream)
 
     # --- sending ---------------------------------------------------------------------------------
 
     def _push_all(self) -> None:
-        for stream in [one for one in self._streams.values() if one.unsent]:
+        self._may_push = False
+        for stream in list(self._blocked.values()):
+            if self._window <= 0 or self.full:
+                break
             self._push(stream)
 
     def _push(self, stream: Stream) -> None:
-        """Send as much queued data as the windows allow."""
+        """Send as much queued data as the windows allow, and as the client reads."""
         while stream.unsent:
-            count = min(self._window, stream.window, FRAME_BYTES_MAX)
-            if count <= 0:
+            count = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
+            if count <= 0 or self.full:
                 return
             first = stream.unsent[0]
             part = first[:count]
@@ -517,31 +569,56 @@ class Connection(asyncio.Protocol):
                 del stream.unsent[0]
             else:
                 stream.unsent[0] = first[count:]
-            stream.unsent_bytes -= len(part)
+            self._count_unsent(stream, -len(part))
             self._window -= len(part)
-            stream.window -= len(part)
+            stream.credit -= len(part)
+            self._pushed_bytes += len(part)
+            if self._pushed_bytes >= UNSENT_BYTES_MAX:
+                self._flush()  # only a write shows whether the client still reads
         if stream.tail:
             self._send(frame(HEADERS, _LAST_HEADERS, stream.number, stream.tail))
             self._finish(stream)
         stream.woken()
 
+    def _count_unsent(self, stream: Stream, change: int) -> None:
+        before = min(stream.unsent_bytes, ANSWER_BYTES_MAX)
+        stream.unsent_bytes += change
+        self._answers_bytes += min(stream.unsent_bytes, ANSWER_BYTES_MAX) - before
+        if stream.unsent_bytes:
+            self._blocked[stream.number] = stream
+        else:
+            del self._blocked[stream.number]
+
+    def _report(self) -> None:
+        self.hold(self.requests_bytes + self._answers_bytes + len(self._rest))
+
     def _finish(self, stream: Stream) -> None:
         """End an answered stream. Reset it if the client is still sending (section 8.1)."""
         self._remove(stream)
         if not stream.ended:
-            self._send(frame(RST_STREAM, 0, stream.number, _NUMBER.pack(NO_ERROR)))
+            self.reset(stream.number, NO_ERROR)
+
+    def _forget_some(self) -> None:
+        """Cancel calls in small groups. There may be thousands, and each has to clean up."""
+        for stream in list(islice(self._streams.values(), _CANCELLATIONS_MAX)):
+            self._forget(stream)
+        if self._streams:
+            self._loop.call_soon(self._forget_some)
 
     def _forget(self, stream: Stream) -> None:
-        """The client cancelled the call."""
+        """The call was cancelled."""
         work = stream.work
         self._remove(stream)
-        stream.unsent.clear()
-        stream.unsent_bytes = 0
+        if stream.unsent:
+            stream.unsent.clear()
+            self._count_unsent(stream, -stream.unsent_bytes)
         if work is not None and not stream.tail:
             work.cancel()
 
     def _remove(self, stream: Stream) -> None:
         del self._streams[stream.number]
+        self.requests_bytes -= stream.held_bytes
+        stream.held_bytes = 0
         stream.work = stream.on_ready = None  # they refer to the stream, and cycles are freed late
         if self._drained is not None and not self._streams and not self._drained.done():
             self._drained.set_result(None)
@@ -553,9 +630,11 @@ class Connection(asyncio.Protocol):
         self._out.append(data)
 
     def _flush(self) -> None:
-        if self._out and not self.transport.is_closing():
-            self.transport.write(b"".join(self._out))
+        data, self._pushed_bytes = b"".join(self._out), 0
         self._out.clear()
+        if data and not self.transport.is_closing():
+            self.transport.write(data)
+            self._report()
 
 
 def _unpadded(payload: bytes) -> bytes:
@@ -564,8 +643,10 @@ def _unpadded(payload: bytes) -> bytes:
     return payload[1 : len(payload) - payload[0]]
 
 
-def _only_number(payload: bytes) -> int:
-    if len(payload) != _NUMBER.size:
-        raise Http2Error(FRAME_SIZE_ERROR, "the frame has a wrong length")
-    (found,) = _NUMBER.unpack(payload)
-    return int(found) & WINDOW_MAX
+def _first_number(payload: bytes) -> int:
+    return int.from_bytes(payload[: _NUMBER.size]) & WINDOW_MAX
+
+
+def _check_priority(number: int, payload: bytes) -> None:
+    if _first_number(payload) == number:
+        raise Http2Error(PROTOCOL_ERROR, "a stream can't depend on itself")

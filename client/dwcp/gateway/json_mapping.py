@@ -7,7 +7,8 @@ means the default. Output: snake_case, 64-bit numbers as strings, and no fields 
 
 from __future__ import annotations
 
-import json
+import re
+from collections.abc import Iterator
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -18,7 +19,11 @@ from dwcp.errors import INVALID_ARGUMENT
 
 Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)
-_decoder: Final = json.JSONDecoder()
+ITEMS_MAX: Final = 20_000
+"""The fields and list items of one request. Each takes about 10 µs to convert."""
+_OUTSIDE: Final = re.compile(rb'[{}"]')
+_BETWEEN: Final = re.compile(rb"\S")
+_INSIDE: Final = re.compile(rb'["\\]')
 _UNFIT: Final = (json_format.ParseError, ValueError, TypeError, ArithmeticError, RecursionError)
 """The errors that protobuf raises for JSON that doesn't match the message."""
 
@@ -33,6 +38,8 @@ def decode_json(body: bytes) -> Json:
     """Decode a JSON object. An empty body means an empty object. Raises BadMessageError."""
     if not body.strip():
         return {}
+    if len(body) > ITEMS_MAX and sum(map(body.count, (b",", b"{", b"["))) > ITEMS_MAX:
+        raise BadMessageError(f"the body has over {ITEMS_MAX} fields: send several requests")
     try:
         found = msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:
@@ -43,28 +50,38 @@ def decode_json(body: bytes) -> Json:
     return found
 
 
-def decode_first(body: bytes) -> tuple[list[Json], bytes]:
-    """Decode the complete JSON objects at the start of a body. Also returns the remainder.
+class ObjectSplitter:
+    """Finds the ends of the JSON objects in a stream. It looks at each byte only once."""
 
-    Raises BadMessageError.
-    """
-    text = body.decode("utf-8", errors="surrogateescape")
-    found: list[Json] = []
-    at = 0
-    while at < len(text):
-        if text[at].isspace():
-            at += 1
-            continue
-        try:
-            one, at = _decoder.raw_decode(text, at)
-        except ValueError:
-            break
-        except RecursionError:
-            raise BadMessageError("the body is not JSON: it is nested too deeply") from None
-        if not isinstance(one, dict):
-            raise BadMessageError("the body is not a sequence of JSON objects")
-        found.append(one)
-    return found, text[at:].encode("utf-8", errors="surrogateescape")
+    def __init__(self) -> None:
+        self.rest = bytearray()
+        self._at = self._depth = 0
+        self._in_string = False
+
+    def feed(self, part: bytes) -> Iterator[bytes]:
+        """Yield the text of each object that this part completes. Raises BadMessageError."""
+        rest = self.rest
+        rest += part
+        while found := (
+            _INSIDE if self._in_string else _OUTSIDE if self._depth else _BETWEEN
+        ).search(rest, self._at):
+            self._at, mark = found.end(), found[0]
+            if not self._depth and mark != b"{":
+                raise BadMessageError("the body is not a sequence of JSON objects")
+            if mark == b'"':
+                self._in_string = not self._in_string
+            elif mark == b"\\":
+                self._at += 1
+            elif mark == b"{":
+                self._depth += 1
+            elif self._depth > 1:
+                self._depth -= 1
+            else:
+                text = bytes(rest[: self._at])
+                del rest[: self._at]
+                self._at = self._depth = 0
+                yield text
+        self._at = max(self._at, len(rest))
 
 
 def message_of(kind: type[_Message], found: Json) -> _Message:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
-from dwcp.gateway.json_mapping import BadMessageError
+from dwcp.gateway.json_mapping import ITEMS_MAX, BadMessageError
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.kv_pb2 import Event
 from dwcp.gateway.proto.kv_pb2 import KeyValue as KeyValueMessage
@@ -78,13 +78,22 @@ def delete_of(m: pb.DeleteRangeRequest) -> DeleteRangeRequest:
     return DeleteRangeRequest(m.key, m.range_end, m.prev_kv)
 
 
-def txn_of(m: pb.TxnRequest) -> TxnRequest:
-    """Convert a transaction. Raises BadMessageError."""
+def txn_of(m: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
+    """Convert a transaction. Raises BadMessageError.
+
+    `left` holds how many more items the outer transaction may have. A million items fit into one
+    request, and converting them would stall all other callers.
+    """
+    compare, success, failure = m.compare, m.success, m.failure
+    left = left or [ITEMS_MAX]
+    left[0] -= len(compare) + len(success) + len(failure)
+    if left[0] < 0:
+        raise BadMessageError("etcdserver: too many operations in txn request")
     # slices are lists, which are faster to iterate over than protobuf's containers
     return TxnRequest(
-        tuple(map(_compare, m.compare[:])),
-        tuple(map(_operation, m.success[:])),
-        tuple(map(_operation, m.failure[:])),
+        tuple(map(_compare, compare[:])),
+        tuple([_operation(one, left) for one in success[:]]),
+        tuple([_operation(one, left) for one in failure[:]]),
     )
 
 
@@ -104,7 +113,7 @@ def _compare(m: pb.Compare) -> Compare:
     )
 
 
-def _operation(m: pb.RequestOp) -> TxnOperation:
+def _operation(m: pb.RequestOp, left: list[int]) -> TxnOperation:
     match m.WhichOneof("request"):
         case "request_range":
             return range_of(m.request_range)
@@ -113,7 +122,7 @@ def _operation(m: pb.RequestOp) -> TxnOperation:
         case "request_delete_range":
             return delete_of(m.request_delete_range)
         case "request_txn":
-            return txn_of(m.request_txn)
+            return txn_of(m.request_txn, left)
         case _:
             raise BadMessageError("etcdserver: key not found")  # an empty operation
 

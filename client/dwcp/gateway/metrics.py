@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Gauge
+from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -82,6 +82,16 @@ class GatewayMetrics:
             ("ended",),
             registry=self.registry,
         )
+        self._evicted = Counter(
+            "dwcp_gateway_connections_evicted",
+            "Connections closed because all together reached a limit, by reason.",
+            ("reason",),
+            registry=self.registry,
+        )
+
+    def evicted(self, reason: str) -> None:
+        """Count a connection that the port has closed."""
+        self._evicted.labels(reason).inc()
 
     def answered(self, path: str, code: str, began_s: float) -> None:
         """Count a request that arrived at `began_s` of the monotonic clock."""

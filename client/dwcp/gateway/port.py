@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Final, cast
 
 from aiohttp import web
@@ -18,6 +19,7 @@ from msgspec import structs
 from dwcp.certificates import TlsFiles, renewing_context
 from dwcp.gateway.http2 import PREFACE
 from dwcp.gateway.rpc import RpcServer
+from dwcp.listener import Listener
 
 PROTOCOLS: Final = ("http/1.1", "h2")
 
@@ -33,7 +35,7 @@ class _FirstBytes(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
+        self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -69,12 +71,11 @@ async def open_port(
     )
     async with AsyncExitStack() as stack:
         await runner.setup()
-        stack.push_async_callback(runner.cleanup)
         assert runner.server is not None, "it is set up"
-        http1 = runner.server
+        protocol = partial(_FirstBytes, runner.server, rpc.connection)
+        listener = Listener(protocol, context, rpc.metrics.evicted)
+        stack.callback(listener.abort)
+        stack.push_async_callback(runner.cleanup)
         stack.push_async_callback(rpc.stop)
-        server = await asyncio.get_running_loop().create_server(
-            lambda: _FirstBytes(http1, rpc.connection), host, port, ssl=context, reuse_port=shared
-        )
-        stack.callback(server.close)
-        yield server.sockets[0].getsockname()[1]
+        stack.callback(listener.stop)
+        yield await listener.start(host, port, shared=shared)

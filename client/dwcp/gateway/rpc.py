@@ -24,19 +24,22 @@ from dwcp import errors
 from dwcp.gateway.backend import (
     INTERNAL,
     REQUEST_BYTES_MAX,
+    SMALL_REQUEST_BYTES_MAX,
     UNIMPLEMENTED,
     Backend,
     check_size,
     code_of,
 )
-from dwcp.gateway.backends import Backends
-from dwcp.gateway.http2 import Connection, Stream, header_block
+from dwcp.gateway.backends import FOR_STRANGERS, Backends
+from dwcp.gateway.http2 import Connection, Stream
+from dwcp.gateway.http2_headers import header_block
 from dwcp.gateway.json_mapping import BadMessageError
 from dwcp.gateway.messages import range_response
 from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.ranges import read_large_range
 from dwcp.gateway.services import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
 from dwcp.gateway.tokens import Caller, caller_of
+from dwcp.listener import Accepted
 from dwcp.outcomes import Answered
 from dwcp.wire.operations import Failure, Operation, RangeRequest
 
@@ -50,8 +53,13 @@ _UNKNOWN: Final = header_block((b"grpc-status", b"2"))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
 _SUCCEEDED: Final = "grpc-0"
 _CANCELLED: Final = "grpc-1"
-_MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
+_TASK_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
+
+_CALL_BYTES: Final = 8192
+"""About the memory of the tasks and queues of a call that streams."""
+_TASK_S: Final = 0.0001
+"""About what a call's task takes, or one message of a stream."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
@@ -66,7 +74,7 @@ class RpcServer:
 
     def __init__(self, backends: Backends, metrics: GatewayMetrics) -> None:
         self._backends = backends
-        self._metrics = metrics
+        self.metrics = metrics
         self._methods = {method.path.encode(): method for method in METHODS.values()}
         self._connections: set[_RpcConnection] = set()
 
@@ -88,26 +96,29 @@ class RpcServer:
 
     def _accept(self, stream: Stream) -> None:
         if not stream.headers.get(b"content-type", b"").startswith(b"application/grpc"):
-            stream.answer(_NOT_GRPC, b"HTTP/2 is for gRPC: use HTTP/1.1 for JSON\n", _UNKNOWN)
+            text = b"HTTP/2 is for gRPC: use HTTP/1.1 for JSON\n"
+            stream.ready_bytes = SMALL_REQUEST_BYTES_MAX
+            stream.on_ready = partial(stream.answer, _NOT_GRPC, text, _UNKNOWN)
             return
         path = stream.headers.get(b":path", b"")
         method = self._methods.get(path)
         if method is None:
             _refuse(stream, UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
         elif method.name in self.unary:
-            stream.ready_bytes = REQUEST_BYTES_MAX + _PREFIX.size
+            stream.ready_bytes = SMALL_REQUEST_BYTES_MAX + _PREFIX.size
             stream.on_ready = partial(self._call, stream, method)
         else:
-            _start(self._metrics, stream, method, partial(self._stream, stream, method))
+            stream.reserve(_CALL_BYTES)
+            _start(self.metrics, stream, method, partial(self._stream, stream, method))
 
     def _call(self, stream: Stream, method: Method) -> None:
-        """Start a unary call whose request has arrived."""
+        """Start a unary call whose request has arrived, or is too large to wait for."""
         began_s = time.monotonic()
         try:
-            if not self._call_directly(stream, method, began_s):
-                _start(self._metrics, stream, method, partial(self._unary, stream, method))
+            if not (stream.ended and self._call_directly(stream, method, began_s)):
+                _start(self.metrics, stream, method, partial(self._unary, stream, method))
         except Exception as error:  # noqa: BLE001 the caller gets the error
-            self._metrics.answered(method.path, _fail(stream, method, error), began_s)
+            self.metrics.answered(method.path, _fail(stream, method, error), began_s)
 
     def _call_directly(self, stream: Stream, method: Method, began_s: float) -> bool:
         """Start a call without a task. Returns False if it needs one."""
@@ -117,19 +128,34 @@ class RpcServer:
         backend = self._backends.choose_now(method.name, _caller(stream))
         if backend is None:
             return False
+        _port(stream).trust()
         operation = direct.operation_of(_only_request(stream, method))
         if not backend.rights.permits_now(operation):
             return False
-        _DirectCall(self._metrics, stream, method, direct, backend, operation, began_s).submit()
+        _DirectCall(self.metrics, stream, method, direct, backend, operation, began_s).submit()
         return True
 
-    async def _unary(self, stream: Stream, method: Method) -> None:
+    async def _choose(self, stream: Stream, method: Method) -> Backend:
+        """The caller's backend, by its headers alone. Raises errors.Refused."""
         backend = await self._backends.choose(method.name, _caller(stream))
+        if method.name not in FOR_STRANGERS:
+            _port(stream).trust()
+        return backend
+
+    async def _unary(self, stream: Stream, method: Method) -> None:
+        backend = await self._choose(stream, method)
+        bytes_max = SMALL_REQUEST_BYTES_MAX if method.name in FOR_STRANGERS else REQUEST_BYTES_MAX
+        if _message_end(stream.body, bytes_max) is None or not stream.ended:
+            while not stream.ended and len(stream.body) <= bytes_max + _PREFIX.size:
+                await stream.more()
+                _message_end(stream.body, bytes_max)
+            await _port(stream).turn(len(stream.body))
+            backend = await self._choose(stream, method)  # the caller may have lost its rights
         answer = await self.unary[method.name][0](backend, _only_request(stream, method))
         stream.answer(_HEAD, _framed(answer), _OK)
 
     async def _stream(self, stream: Stream, method: Method) -> None:
-        backend = await self._backends.choose(method.name, _caller(stream))
+        backend = await self._choose(stream, method)
         async with aclosing(
             self.streams[method.name][0](backend, _requests(stream, method))
         ) as answers:
@@ -227,6 +253,7 @@ def _start(
         finally:
             metrics.answered(method.path, code, began_s)
 
+    _port(stream).charge(_TASK_S)
     stream.work = asyncio.create_task(run())
 
 
@@ -250,6 +277,8 @@ class _RpcConnection(Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
+        assert isinstance(transport, Accepted), "only a Listener makes these connections"
+        self.port = transport
         self._living.add(self)
         self.without_token = caller_of("", transport)
 
@@ -257,11 +286,22 @@ class _RpcConnection(Connection):
         super().connection_lost(exc)
         self._living.discard(self)
 
+    def hold(self, size_bytes: int) -> None:
+        self.port.hold(size_bytes)
+
+
+def _port(stream: Stream) -> Accepted:
+    assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
+    return stream.connection.port
+
 
 async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream."""
+    port = _port(stream)
     while True:
         if (end := _message_end(stream.body)) is not None:
+            port.charge(_TASK_S)
+            await port.turn(end)
             yield decode(method, stream.take(end)[_PREFIX.size :])
         elif stream.ended:
             return
@@ -277,14 +317,14 @@ def _only_request(stream: Stream, method: Method) -> Message:
     return decode(method, bytes(stream.body[_PREFIX.size : end]))
 
 
-def _message_end(body: bytearray) -> int | None:
+def _message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | None:
     """Where the first buffered message ends, if it is complete. Raises errors.Refused."""
     if len(body) < _PREFIX.size:
         return None
     compressed, size = _PREFIX.unpack_from(body)
     if compressed:
         raise errors.Refused(UNIMPLEMENTED, "grpc: compressed messages are not supported")
-    check_size(size)
+    check_size(size, bytes_max)
     end: int = _PREFIX.size + size
     return None if len(body) < end else end
 
@@ -296,7 +336,7 @@ def _framed(answer: Message) -> bytes:
 
 def _refuse(stream: Stream, code: int, message: str) -> None:
     """End a call with an error. Headers are sent again only if none were."""
-    text = quote(message, safe=_MESSAGE_SAFE).encode()
+    text = quote(message, safe=_TASK_SAFE).encode()
     trailers = header_block((b"grpc-status", b"%d" % code), (b"grpc-message", text))
     stream.answer(b"", b"", trailers if stream.begun else _HEAD + trailers)
 

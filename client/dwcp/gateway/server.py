@@ -15,21 +15,30 @@ import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
-from aiohttp import StreamReader, web
+from aiohttp import web
 from google.protobuf.message import Message
 
 from dwcp import errors
 from dwcp.console.server import PREFIX, Console
-from dwcp.gateway.backend import ETCD_VERSION, TOO_LARGE, UNIMPLEMENTED, check_size, code_of
-from dwcp.gateway.backends import Backends
-from dwcp.gateway.health import show_metrics, why_unhealthy
+from dwcp.gateway.backend import (
+    ETCD_VERSION,
+    SMALL_REQUEST_BYTES_MAX,
+    TOO_LARGE,
+    UNIMPLEMENTED,
+    Backend,
+    check_size,
+    code_of,
+)
+from dwcp.gateway.backends import FOR_STRANGERS, Backends
+from dwcp.gateway.health import SharedCheck, show_metrics, why_unhealthy
 from dwcp.gateway.json_mapping import (
     Json,
-    decode_first,
+    ObjectSplitter,
     decode_json,
     json_of,
     message_of,
@@ -38,11 +47,16 @@ from dwcp.gateway.metrics import GatewayMetrics
 from dwcp.gateway.openapi import document
 from dwcp.gateway.services import METHODS, PATHS, STREAMS, UNARY
 from dwcp.gateway.tokens import Caller, caller_of
+from dwcp.http_server import release, runner_of, take_turn, trust
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
 """Enough for a full envelope in base64, plus field names."""
 SHUTDOWN_S: Final = 2.0
+_PART_BYTES, _PART_BYTE_S = 16_384, 2e-7
+"""A stream's body is split into messages in such parts, which may take this long for each byte."""
+_MESSAGE_S: Final = 0.0002
+"""About what it takes to handle a stream's message."""
 NOT_FOUND: Final = 5
 HTTP_STATUS: Final = {
     1: 499,
@@ -79,15 +93,14 @@ class Gateway:
         self._backends = backends
         self._metrics = metrics
         self._console = console
+        self._checks = {
+            old: SharedCheck(partial(self._why_unhealthy, serializable=old))
+            for old in (False, True)
+        }
 
     def runner(self) -> web.AppRunner:
         """The aiohttp runner. It cancels handlers on disconnect, so that watches don't leak."""
-        return web.AppRunner(
-            self._application(),
-            access_log=None,
-            handler_cancellation=True,
-            shutdown_timeout=SHUTDOWN_S,
-        )
+        return runner_of(self._application(), SHUTDOWN_S)
 
     def _application(self) -> web.Application:
         app = web.Application(middlewares=[self._middleware], client_max_size=BODY_BYTES_MAX)
@@ -108,16 +121,21 @@ class Gateway:
     async def _call(self, request: web.Request) -> web.Response:
         """Handle a unary method."""
         name = PATHS[request.path]
-        backend = await self._backends.choose(name, _caller(request))
-        message = message_of(METHODS[name].request, decode_json(await request.read()))
+        await self._choose(request)
+        if name in FOR_STRANGERS:
+            request = request.clone(client_max_size=SMALL_REQUEST_BYTES_MAX)
+        body = await request.read()
+        await take_turn(request, len(body))
+        backend = await self._choose(request)  # the caller may have lost its rights meanwhile
+        message = message_of(METHODS[name].request, decode_json(body))
         check_size(message.ByteSize())
         return _json(json_of(await self.unary[name][0](backend, message)))
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method: one JSON line per answer, until the caller disconnects."""
         name = PATHS[request.path]
-        backend = await self._backends.choose(name, _caller(request))
-        messages = _messages(METHODS[name].request, request.content)
+        backend = await self._choose(request)
+        messages = _messages(METHODS[name].request, request)
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
             first = await anext(answers, None)
             response = web.StreamResponse(headers={"Content-Type": "application/json"})
@@ -132,10 +150,10 @@ class Gateway:
     async def _socket(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method over a WebSocket: one text message per request or answer."""
         name = PATHS[request.path]
-        backend = await self._backends.choose(name, _caller(request))
-        socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX)
+        backend = await self._choose(request)
+        socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX, compress=False)
         await socket.prepare(request)
-        messages = _socket_requests(METHODS[name].request, socket)
+        messages = _socket_requests(METHODS[name].request, request, socket)
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
             async for line in _lines(answers):
                 await socket.send_str(line.decode())
@@ -144,10 +162,13 @@ class Gateway:
 
     async def _health(self, request: web.Request) -> web.Response:
         old = request.query.get("serializable") == "true"
-        reason = await why_unhealthy(self._backends.own, serializable=old)
+        reason = await self._checks[old].result()
         if reason is not None:
             return _json({"health": "false", "reason": reason}, 503)
         return _json({"health": "true", "reason": ""})
+
+    async def _why_unhealthy(self, *, serializable: bool) -> str | None:
+        return await why_unhealthy(self._backends.own, serializable=serializable)
 
     async def _version(self, _request: web.Request) -> web.Response:
         return _json({"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION})
@@ -159,6 +180,14 @@ class Gateway:
         return show_metrics(self._backends.own, self._metrics)
 
     # --- inside --------------------------------------------------------------------------------
+
+    async def _choose(self, request: web.Request) -> Backend:
+        """The caller's backend, by its headers alone. Raises errors.Refused."""
+        name = PATHS[request.path]
+        backend = await self._backends.choose(name, _caller(request))
+        if name not in FOR_STRANGERS:
+            trust(request)
+        return backend
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -216,29 +245,32 @@ def _from_elsewhere(request: web.Request) -> bool:
     return local is None or found.netloc != request.host
 
 
-async def _messages(kind: type[Message], body: StreamReader) -> AsyncGenerator[Message, None]:
+async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator[Message, None]:
     """The requests in a body, each as soon as it has arrived. Raises BadMessageError."""
-    data, empty = b"", True
-    async for part in body.iter_any():
-        data += part
-        if len(data) > BODY_BYTES_MAX:
-            raise errors.Refused(errors.INVALID_ARGUMENT, TOO_LARGE)
-        found, data = decode_first(data)
-        for one in found:
+    objects, empty = ObjectSplitter(), True
+    while part := await request.content.read(_PART_BYTES):
+        await take_turn(request, len(part), len(part) * _PART_BYTE_S)
+        for one in objects.feed(part):
             empty = False
-            yield message_of(kind, one)
-    if empty or data.strip():
-        yield message_of(kind, decode_json(data))
+            release(request)
+            await take_turn(request, len(one), _MESSAGE_S)
+            yield message_of(kind, decode_json(one))
+        if len(objects.rest) > BODY_BYTES_MAX:
+            raise errors.Refused(errors.INVALID_ARGUMENT, TOO_LARGE)
+    if empty or objects.rest.strip():
+        yield message_of(kind, decode_json(bytes(objects.rest)))
 
 
 async def _socket_requests(
-    kind: type[Message], socket: web.WebSocketResponse
+    kind: type[Message], request: web.Request, socket: web.WebSocketResponse
 ) -> AsyncGenerator[Message, None]:
     """The requests on a WebSocket. Raises BadMessageError, and ConnectionResetError at its end."""
     async for message in socket:
         if message.type not in (web.WSMsgType.TEXT, web.WSMsgType.BINARY):
             break
         data = message.data
+        await take_turn(request, len(data), _MESSAGE_S)
+        release(request)
         yield message_of(kind, decode_json(data.encode() if isinstance(data, str) else data))
     raise ConnectionResetError("the client has closed the WebSocket")
 

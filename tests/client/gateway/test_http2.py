@@ -18,6 +18,7 @@ import pytest
 from client.gateway.harness import Running, running
 from dwcp.gateway import http2
 from dwcp.gateway.http2 import frame
+from dwcp.gateway.http2_headers import header_fields
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.rpc import REQUEST_BYTES_MAX
 from replica.wait import in_loop, until
@@ -39,14 +40,14 @@ def test_headers_with_a_new_deadline_in_each_call_are_decoded() -> None:
             b"grpc-timeout": b"%du" % (5_000_000 - number),
             b"token": b"user-%d" % (number % 3),
         }
-        assert http2.header_fields(decoder, encoder.encode(list(fields.items()))) == fields
+        assert dict(header_fields(decoder, encoder.encode(list(fields.items())))) == fields
 
 
 @pytest.mark.parametrize("block", [b"\xfe", b"\x82" * 60_000, b"\x82\x20"], ids=len)
 def test_references_are_no_way_around_the_rules_for_headers(block: bytes) -> None:
     """An unknown index, too many fields, and a change of the table's size after a field."""
     with pytest.raises(hpack.HPACKError):
-        http2.header_fields(hpack.Decoder(http2.HEADERS_BYTES_MAX), block)
+        header_fields(hpack.Decoder(http2.HEADERS_BYTES_MAX), block)
 
 
 class Raw:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.gateway.json_mapping import BadMessageError, decode_first, json_of, message_of
+from dwcp.gateway.json_mapping import BadMessageError, ObjectSplitter, json_of, message_of
 from dwcp.gateway.proto import rpc_pb2 as pb
 
 
@@ -57,7 +57,12 @@ def test_what_is_no_message_is_refused(found: dict[str, object]) -> None:
 
 
 def test_a_body_is_read_as_far_as_it_has_come() -> None:
-    assert decode_first(b' {"a": 1}\n{"b": "\xc3\xa9"} {"c"') == ([{"a": 1}, {"b": "é"}], b'{"c"')
-    assert decode_first(b'{"a": "\xc3') == ([], b'{"a": "\xc3')
+    objects = [b' {"a": {"}": 1}}', b'\n{"b": "\xc3\xa9\\"{\\\\"}']
+    body = b"".join(objects) + b' {"c"'
+    for size in (1, 2, 3, len(body)):
+        splitter = ObjectSplitter()
+        parts = (body[at : at + size] for at in range(0, len(body), size))
+        assert [one for part in parts for one in splitter.feed(part)] == objects
+        assert splitter.rest == b' {"c"'
     with pytest.raises(BadMessageError):
-        decode_first(b"[] ")
+        list(ObjectSplitter().feed(b"[] "))
