@@ -23,6 +23,7 @@ TARGETS = {
     "clientv3": (".",),
     "coredns": (".",),
     "olm": (".",),
+    "h2spec": ("github.com/summerwind/h2spec/cmd/h2spec",),
 }
 """Module -> what is built of it. etcd's server is called `server`."""
 BUILD_TIMEOUT_S = 1800.0
