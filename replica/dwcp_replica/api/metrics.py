@@ -109,7 +109,8 @@ class ReplicaMetrics:
     def _make_core(self) -> None:
         self.executed = self._counter("executed_requests", "Requests executed since the start.")
         self.internal_errors = self._counter(
-            "internal_errors", "Unexpected exceptions in the store. Their operations were undone."
+            "internal_errors",
+            "Unexpected exceptions in the store or in a document. Their operations were undone.",
         )
         self.view_changes = self._counter(
             "view_changes", "Views this replica asked for, by reason.", ("reason",)

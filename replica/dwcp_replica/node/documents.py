@@ -150,7 +150,7 @@ class MemberDocuments:
 
     def _failed(self, document: str, operation: bytes, error: Exception) -> None:
         log_failure(document, operation, error)
-        self._metrics.background_failures.labels("documents").inc()
+        self._metrics.internal_errors.inc()
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Add an epoch record, for signing receipts and checking authors."""

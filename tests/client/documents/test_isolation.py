@@ -20,7 +20,7 @@ from replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
-FAILURES = 'dwcp_background_failures_total{part="documents"}'
+FAILURES = "dwcp_internal_errors_total"
 
 
 class Trap:
