@@ -22,7 +22,7 @@ FORGED_REVISION = 999
 def answer_first(liars: list[Any], genesis: EpochRecord) -> None:
     """Make these members deny the new epoch, and answer each envelope before it is executed."""
 
-    def admit(proper: Any, envelope: Envelope, answer: Any) -> None:
+    def admit(proper: Any, envelope: Envelope, *more: Any) -> None:
         body = decode_body(envelope.body)
         result = SessionOpened(999) if type(body.operations[0]) is OpenSession else PutResponse()
         content = (envelope.digest(), 999, FORGED_REVISION, msgspec.msgpack.encode((result,)))
@@ -31,7 +31,7 @@ def answer_first(liars: list[Any], genesis: EpochRecord) -> None:
             sig = liar.signer.sign(reply_signing_bytes(scope_of(genesis, genesis), reply))
             signed = msgspec.structs.replace(reply, sig=sig)
             liar.admission.replies.deliver(envelope.client, body.session, signed)
-        proper(envelope, answer)
+        proper(envelope, *more)
 
     for liar in liars:
         proper = liar.admission.admit
