@@ -12,6 +12,7 @@ from dwcp.operation_queue import Limits
 from dwcp.outcomes import Answered, Declined, TicketOutcome
 from dwcp.reads import COPIES_BYTES_MAX, GRACE_MS_MIN, SEED_BYTES
 from dwcp.session import SessionCore
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import (
@@ -505,3 +506,13 @@ def test_equal_reads_do_not_multiply_a_large_answer_without_limit() -> None:
     asking.poll()
     assert not asking.outcomes
     assert asking.core.reads.counts == {"too-large": len(tickets)}
+
+
+def test_accounts_that_differ_at_one_revision_prove_no_lie() -> None:
+    asking = Asking()
+    ticket, query = asking.ask(AccountsGetRequest(serializable=True))
+    for member, version in ((0, 1), (1, 2), (2, 2)):
+        asking.say(member, query, msgspec.msgpack.encode((AccountsResponse(version),)))
+    asking.poll()
+    assert isinstance(asking.outcomes[ticket], Answered)
+    assert not asking.core.lies

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.backup import (
     BackupDamagedError,
     BackupEnd,
@@ -27,6 +28,7 @@ from dwcp.wire.backup import (
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.store.backup import BackupFaultError, Importer
+from dwcp_replica.store.keystore import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from replica.harness import Place, RawClient, Tasks
 from replica.wait import in_loop
@@ -105,6 +107,22 @@ def test_a_backup_proves_everything_that_was_acknowledged(taken: VerifiedBackup)
         assert found.origin is not None
         assert found.origin.genesis == genesis.record.hash()
         assert (found.count > 0) == has_checkpoint
+
+
+@in_loop
+async def test_a_backup_has_the_gateways_accounts(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        change = client.envelope(AccountsSetRequest(1, enabled=True, data=b"users"))
+        client.agreed(await cluster.http.post_all(cluster.places, change))
+        await write(cluster, client, 0, 20)  # until a checkpoint has them
+        data = await take(cluster, cluster.places[0])
+    records = MemoryRecords()
+    importer = Importer(records, Ed25519Verifier())
+    for part in parts_of([data]):
+        importer.take(part)
+    found, _ = KeyStore(records).execute(AccountsGetRequest(), 1000)
+    assert found == AccountsResponse(2, enabled=True, data=b"users")
 
 
 def test_pieces_may_have_any_size(taken: VerifiedBackup) -> None:

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from dwcp import errors
 from dwcp.calls import prefix_end
 from dwcp.gateway.backend import Backend
+from dwcp.gateway.rights import deny
 from dwcp.wire.operations import (
     Compare,
     DeleteRangeRequest,
@@ -196,11 +197,13 @@ async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
 
 
 async def revoke(backend: Backend, lease: str) -> None:
-    """End a lease, and delete its keys."""
+    """End a lease that the user sees in the list, and delete its keys."""
     try:
         number = int(lease, 16)
     except ValueError:
         raise errors.Refused(errors.INVALID_ARGUMENT, "a lease's id is hexadecimal") from None
+    if not (await backend.rights.is_root() or await backend.rights.sees_lease(number)):
+        deny()
     await backend.ask(LeaseRevokeRequest(number), LeaseRevokeResponse)
 
 

@@ -91,6 +91,7 @@ async def snapshot(
 ) -> AsyncGenerator[pb.SnapshotResponse, None]:
     """Maintenance.Snapshot: all keys of one revision, in a file that etcd can restore."""
     async for _ in requests:
+        await backend.rights.permit_method("Maintenance.Snapshot")  # the stream may be old
         revision, file = await snapshot_file(backend)
         with file:
             left = file.seek(0, 2)

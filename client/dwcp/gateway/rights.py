@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from enum import Enum, auto
+from itertools import compress
 from typing import Final, NoReturn, TypeVar
 
 from dwcp import errors
@@ -129,7 +130,17 @@ class Rights:
 
     async def visible(self, result: _Result) -> _Result:
         """The part of a result that the caller may see."""
-        return result
+        if not isinstance(result, LeaseLeasesResponse) or await self.is_root():
+            return result
+        if len(result.leases) > LISTED_LEASES_MAX:
+            text = f"only root can list more than {LISTED_LEASES_MAX} leases"
+            refuse(text, errors.PERMISSION_DENIED)
+        shown = await asyncio.gather(*map(self.sees_lease, result.leases))
+        return type(result)(tuple(compress(result.leases, shown)))
+
+    async def sees_lease(self, _lease: int) -> bool:
+        """For a caller other than root: True if a lease has keys, and the caller may read all."""
+        return False
 
     async def _wait_for_users(self) -> None:
         """Wait until the users are known."""
@@ -164,6 +175,15 @@ class FileRights(Rights):
         """True if the user's client is an administrator."""
         access = await self._client.access(self._client.public_key, timeout_ms=self._timeout_ms)
         return access is None or access.admin
+
+    async def sees_lease(self, lease: int) -> bool:
+        """See Rights."""
+        try:
+            return bool(await _keys_of(lease, self._client, self._timeout_ms))
+        except errors.Refused as refused:
+            if refused.code != errors.PERMISSION_DENIED:
+                raise
+            return False
 
 
 class AccountRights(Rights):
@@ -211,23 +231,22 @@ class AccountRights(Rights):
         if self.permits_now(operation):
             return
         for lease in set(_leases_of(operation)) - {0}:
-            for key in await self._keys_of(lease):
+            for key in await _keys_of(lease, self._client, self._timeout_ms):
                 self._check(DeleteRangeRequest(key))
         self._check(operation)
 
     async def visible(self, result: _Result) -> _Result:
-        """See Rights. A user sees the leases that have keys, all of which the user may read."""
+        """See Rights."""
         if isinstance(result, LeaseTimeToLiveResponse):
             for key in result.keys:
                 self._check(RangeRequest(key))
-        elif isinstance(result, LeaseLeasesResponse) and self._limited_user() is not None:
-            if len(result.leases) > LISTED_LEASES_MAX:
-                text = f"only root can list more than {LISTED_LEASES_MAX} leases"
-                refuse(text, errors.PERMISSION_DENIED)
-            keys = await asyncio.gather(*map(self._keys_of, result.leases))
-            found = zip(result.leases, keys, strict=True)
-            return type(result)(tuple(one for one, some in found if some and self._may_read(some)))
-        return result
+        return await super().visible(result)
+
+    async def sees_lease(self, lease: int) -> bool:
+        """See Rights."""
+        keys = await _keys_of(lease, self._client, self._timeout_ms)
+        user = self.user() or ""
+        return bool(keys) and all(self._accounts.allows(user, RangeRequest(key)) for key in keys)
 
     def _limited_user(self) -> str | None:
         user = self.user()
@@ -236,14 +255,6 @@ class AccountRights(Rights):
     def _check(self, operation: Operation) -> None:
         if (user := self._limited_user()) is not None:
             self._accounts.check(user, operation)
-
-    def _may_read(self, keys: tuple[bytes, ...]) -> bool:
-        user = self._limited_user()
-        return user is None or all(self._accounts.allows(user, RangeRequest(key)) for key in keys)
-
-    async def _keys_of(self, lease: int) -> tuple[bytes, ...]:
-        found = await self._client.lease_time_to_live(lease, keys=True, timeout_ms=self._timeout_ms)
-        return found.keys
 
     async def _wait_for_users(self) -> None:
         await self._store.known()
@@ -267,6 +278,10 @@ class WatchRights:
         version = self._rights.version()
         await self._rights.permit(self._watched)
         self._checked = version
+
+
+async def _keys_of(lease: int, client: Client, timeout_ms: int) -> tuple[bytes, ...]:
+    return (await client.lease_time_to_live(lease, keys=True, timeout_ms=timeout_ms)).keys
 
 
 def _leases_of(operation: Operation) -> Iterator[int]:

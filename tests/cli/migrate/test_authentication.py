@@ -120,8 +120,9 @@ async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
             await end(watching)
 
 
+@pytest.mark.parametrize("to", ["--data", "--to"])
 @in_loop
-async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path) -> None:
+async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path, to: str) -> None:
     """The source is another cluster's gateway."""
     for name in ("from", "to"):
         (tmp_path / name).mkdir()
@@ -129,12 +130,15 @@ async def test_a_copy_refuses_a_cluster_without_authentication(tmp_path: Path) -
         old = await source.gateway()
         await old.enable()
         await source.admin.put("secret/db", "x")
-        words = ["migrate", "--from", old.address, ROOT, "--data", str(target.directory)]
+        new = await target.gateway()
+        place = new.address if to == "--to" else str(target.directory)
+        words = ["migrate", "--from", old.address, ROOT, to, place]
         done = await asyncio.to_thread(CliRunner().invoke, command, words)
         assert "etcd has authentication and DWCP doesn't" in done.output
         assert done.exit_code == 1
         assert await target.admin.get("secret/db") is None
-        await (await target.gateway()).enable()
+        await new.enable()
+        words += ["--to-user=root:root"] if to == "--to" else []
         done = await asyncio.to_thread(CliRunner().invoke, command, words)
         assert done.exit_code == 0, done.output
         assert await target.admin.get("secret/db") is not None

@@ -24,12 +24,13 @@ from client.gateway.guarded import (  # noqa: F401 a fixture
     no_status,
 )
 from dwcp import errors
+from dwcp.console.documents import OpenDocument
 from dwcp.console.server import Console
 from dwcp.console.site import GatewaySite
 from dwcp.gateway import tokens
-from dwcp.gateway.backends import Caller  # type: ignore[attr-defined]
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.services import METHODS, PATHS, STREAMS
+from dwcp.gateway.tokens import Caller
 from dwcp_cli.gateway import judge
 from replica.wait import in_loop
 
@@ -162,9 +163,11 @@ async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, 
         for number, token, key in ((1, root, SECRET), (2, ann, MINE)):
             await here.ok("lease/grant", token, TTL=600, ID=number)
             await here.ok("kv/put", token, key=key, lease=number)
+        await here.ok("lease/grant", root, TTL=600, ID=3)
+        assert (await here.ok("lease/leases", ann))["leases"] == [{"ID": "2"}]
         async with here.console("leases", ann) as answer:
             assert [row["id"] for row in await answer.json()] == ["2"]
-        for lease, status in (("1", 403), ("2", 200)):
+        for lease, status in (("1", 403), ("3", 403), ("2", 200)):
             async with here.console("revoke", ann, {"id": lease}) as answer:
                 assert answer.status == status
         assert await members.admin.get("secret/db") is not None
@@ -207,6 +210,40 @@ async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> 
             found = await answer_to(watching, request)
             assert found.get("cancel_reason") == "etcdserver: user name is empty", found
         assert (await answer_to(renewing, {"ID": 1}))["error"]["code"] == NO_NAME
+        assert (await answer_to(watching, {"progress_request": {}}))["error"]["code"] == NO_NAME
+
+
+@in_loop
+async def test_an_open_stream_gives_a_former_root_no_snapshot(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        here = await members.gateway()
+        root, ann = await here.enable()
+        all_keys = {"key": b64("\0"), "range_end": b64("\0")}
+        await here.ok("auth/role/grant", root, name="web", perm=all_keys)
+        await here.ok("auth/user/grant", root, user="ann", role="root")
+        socket = await here.socket("maintenance/snapshot", ann)
+        await here.ok("auth/user/revoke", root, name="ann", role="root")
+        assert (await answer_to(socket, {}))["error"]["code"] == DENIED
+
+
+@in_loop
+async def test_an_open_document_ends_with_the_right_to_read_it(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        here = await members.gateway()
+        root, ann = await here.enable()
+        reader = await here.backends.choose("Console.document", Caller(ann))
+        doc = reader.client.doc("a")
+        versions = OpenDocument(reader, doc, b"documents/a").versions(reader)
+        await anext(versions)
+        await here.ok("auth/user/revoke", root, name="ann", role="web")
+        with doc.edit() as edit:
+            edit.set(("title",), "new", "lww")
+        with pytest.raises(errors.Refused, match="permission denied"):
+            await asyncio.wait_for(anext(versions), WAIT_S)
+        change = {"name": "a", "edit": {"type": "make", "path": ["text"]}}
+        for route, body in (("document?name=a", None), ("document", change)):
+            async with here.console(route, ann, body) as answer:
+                assert answer.status == 403
 
 
 LOSSES: list[tuple[str, dict[str, Any]]] = [
