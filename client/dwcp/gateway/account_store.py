@@ -61,6 +61,10 @@ class AccountStore:
         """True if the accounts were read recently enough to decide with them."""
         return time.monotonic() < self._valid_until_s
 
+    def is_disabled(self) -> bool:
+        """True if authentication is known to be disabled. This is the shortcut of the hot path."""
+        return not self._accounts.enabled and time.monotonic() < self._valid_until_s
+
     def version(self) -> object | None:
         """An object that is replaced when the accounts change. None while they aren't known."""
         return self._accounts if self.is_known else None

@@ -55,7 +55,9 @@ class Backends:
 
     def choose_now(self, method: str, caller: Caller) -> Backend | None:
         """Like `choose`, but returns None instead of waiting."""
-        need = need_of(method)
+        need, store = need_of(method), self.own.accounts
+        if store is not None and store.is_disabled() and not caller.token:
+            return self._backend_of(caller, "")
         if need is Need.ANYONE:
             return self._backend_of(Caller(address=caller.address), "")
         if self._has_to_wait(caller):

@@ -218,6 +218,8 @@ class AccountRights(Rights):
 
     def permits_now(self, operation: Operation) -> bool:
         """See Rights."""
+        if self._store.is_disabled():
+            return True
         if not self._store.is_known:
             return False
         if (user := self._limited_user()) is None:
