@@ -35,6 +35,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "lease revoke": ["694d7a1c"],
     "lease timetolive": ["694d7a1c --keys"],
     "bench": ["write --clients 64 --seconds 10"],
+    "disable-auth": ["--data ./staging"],
     "console": ["--api-authority ca.crt"],
     "gateway": ["--listen 127.0.0.1:12379"],
     "gateway-user": ["ann --client web >> users"],
