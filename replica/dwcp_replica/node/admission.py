@@ -209,6 +209,9 @@ class Admission:
                     self.replies.deliver(outcome.client, outcome.session, reply)
         for start in range(0, len(shared), SHARED_REPLIES_MAX):
             self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
+
+    def judge_leader(self, outcomes: tuple[Outcome, ...]) -> None:
+        """Time requests until their execution. It is not the leader's fault if answers are held."""
         engine = self._engine
         slow = self._judge.executed(outcomes, engine.record, engine.followed, _now_ms())
         if slow is not None:

@@ -170,6 +170,7 @@ class RunningReplica:
 
     def _set_up_answers(self) -> None:
         self._answer = self.supervisor.guard("answers", self.admission.executed)
+        self._judge_leader = self.supervisor.guard("answers", self.admission.judge_leader)
         self._failures = FailureReporter(
             self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
         )
@@ -460,6 +461,7 @@ class RunningReplica:
         """Answer the clients that wait for these."""
         self.advanced()  # first, so that the events and the answers leave in one write
         self._answer(self._failures.certain(outcomes))
+        self._judge_leader(outcomes)
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)
             record(outcomes, self.record.protocol, self.engine.view)
