@@ -202,16 +202,24 @@ class KeyStore:
         """
         usual = budget is None
         self.meter.start(self._limits.operation_budget if budget is None else budget, exempts=usual)
+        try:
+            if type(operation) is RangeRequest:  # the usual read has nothing to undo
+                return self._metered(operation, answer_bytes_max, client)
+            return self._all_or_nothing(operation, answer_bytes_max, client)
+        except OverBudgetError:
+            return failures.OVER_BUDGET, 0
+        finally:
+            self.meter.stop()
+
+    def _all_or_nothing(
+        self, operation: KeyOperation, answer_bytes_max: int, client: bytes
+    ) -> tuple[Result, int]:
         self.mark()
         try:
             result, size_bytes = self._metered(operation, answer_bytes_max, client)
-        except OverBudgetError:
-            result, size_bytes = failures.OVER_BUDGET, 0
         except Exception:
             self.undo()
             raise
-        finally:
-            self.meter.stop()
         if type(result) is Failure:
             full = self.keys.head.full
             self.undo()

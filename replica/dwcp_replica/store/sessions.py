@@ -32,12 +32,12 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field, structs
 
 from dwcp.outcomes import writes
 from dwcp.wire.envelope import EnvelopeBody, decode_results
@@ -102,8 +102,7 @@ class StoredReply(Struct, frozen=True, array_like=True):
     results: bytes | None
 
 
-@dataclass(slots=True)
-class Session:
+class Session(Struct):
     """An open or closed session. `replies` has an answer for each executed request above `low`."""
 
     number: int
@@ -205,7 +204,7 @@ class Sessions:
             self._arrange([pair for pair in (now | self._before).values() if pair is not None])
 
     def _will_change(self, session: Session) -> None:
-        copy = replace(session, replies=session.replies.copy())
+        copy = structs.replace(session, replies=session.replies.copy())
         self._before.setdefault(session.number, (copy, session.number in self._closed))
 
     # --- decisions -------------------------------------------------------------------------
@@ -245,6 +244,13 @@ class Sessions:
         if body.sequence > session.low_after(body.acked) + self._limits.window:
             return _ahead(body, self._limits.window)
         return Fresh(session)
+
+    def has_expired(self, stamp_ms: int) -> bool:
+        """True if `collect` has work to do."""
+        oldest = next(iter(self._open.values()), None)
+        if oldest is not None and stamp_ms - oldest.active_ms > self._limits.idle_ms:
+            return True
+        return bool(self._closed_until) and self._closed_until[0][0] < stamp_ms
 
     def _check_counts(self, client: bytes) -> Refused | None:
         limits = self._limits
@@ -404,7 +410,7 @@ class Sessions:
                 left_bytes -= more_bytes[at]
         if left_bytes < 0 or kept == markers:
             return _emptied(reply)
-        return msgspec.structs.replace(reply, results=msgspec.msgpack.encode(kept))
+        return structs.replace(reply, results=msgspec.msgpack.encode(kept))
 
     # --- records -----------------------------------------------------------------------------
 
@@ -454,7 +460,7 @@ class Sessions:
 
 
 def _emptied(reply: StoredReply) -> StoredReply:
-    return msgspec.structs.replace(reply, results=None)
+    return structs.replace(reply, results=None)
 
 
 def _session_key(number: int) -> bytes:

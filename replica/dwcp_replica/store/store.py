@@ -233,13 +233,18 @@ class Store:
         self.applied_index = index
         self.in_entry = True
         self._spent.clear()
-        self.stamp_ms = self._keys.leases.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
+        keys, sessions = self._keys, self._sessions
+        now_ms = self.stamp_ms = keys.leases.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
         self._place, self._foreseen = 0, self.failed.take_foreseen(index)
-        self._housekeep("keys", partial(self._keys.advance, self.stamp_ms))
-        self._housekeep("sessions", partial(self._sessions.collect, self.stamp_ms))
+        needs_space = keys.keys.has_garbage or keys.keys.head.full
+        self._housekeep("keys", partial(keys.advance, now_ms), is_due=needs_space)
+        self._housekeep(
+            "sessions", partial(sessions.collect, now_ms), is_due=sessions.has_expired(now_ms)
+        )
         for envelope in batch.envelopes:
             yield self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
-        self._housekeep("modes", self.modes.end_entry)
+        is_behind = self.modes.state.mode is not self.modes.mode
+        self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         self.in_entry = False
 
     def lookup(self, envelope: Envelope, body: EnvelopeBody) -> Outcome | Refusal | None:
@@ -430,13 +435,16 @@ class Store:
             part.keep()
         return done
 
-    def _housekeep(self, name: str, task: Callable[[], None]) -> None:
+    def _housekeep(self, name: str, task: Callable[[], None], *, is_due: bool) -> None:
+        """Run a task as a step of its own. Most entries have none, and save the cost of a step."""
+
         def step() -> bool:
-            if not self.failed.rests(name, self.stamp_ms):
-                task()
+            task()
             return True
 
-        if not self._attempt(step):
+        if not is_due or self.failed.rests(name, self.stamp_ms):
+            self._place += 1
+        elif not self._attempt(step):
             self.failed.rest(name, self.stamp_ms)
 
     def _fail(self, envelope: Envelope) -> Outcome:
