@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from client.gateway.harness import serving
 from dwcp import Client, errors
 from dwcp.wire.envelope import Busy, decode_results
 from dwcp.wire.operations import PutResponse, RangeRequest
@@ -93,6 +95,10 @@ async def test_the_client_gets_internal_and_the_cluster_goes_on(
         for place in world.places:
             assert await world.cluster.http.metric(place, "dwcp_internal_errors_total") == 1
         assert "internal-error" in caplog.messages
+        async with serving(client, accounts=False) as (gateway, _):
+            url, put = f"{gateway.address}/v3/kv/put", {"key": b64encode(b"bad").decode()}
+            async with world.cluster.http.session.post(url, json=put) as response:
+                assert (await response.json())["code"] == errors.INTERNAL
         monkeypatch.setattr(Mvcc, "at", lambda *_: 1 / 0)
         with pytest.raises(errors.Refused) as refused:
             async with client.watch(b"a", start_revision=1) as watch:

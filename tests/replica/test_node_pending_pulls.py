@@ -8,8 +8,10 @@ import pytest
 
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.watch import LAST, Pull
+from dwcp_replica.node import pending_pulls
 from dwcp_replica.node.pending_pulls import PendingPulls
 from replica.store.driver import ALICE, BOB, Driver, envelope
+from replica.store.test_total import Log, fail_to_put
 
 
 @pytest.mark.parametrize("after", [(1, LAST - 1), (2**63 - 1, LAST - 1), (2**63 - 1, LAST)])
@@ -40,3 +42,37 @@ def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     driver.one(envelope(session, 2, PutRequest(b"a")))
     asyncio.run(pulls._serve())
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
+
+
+def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pending_pulls, "TURN_BUDGET", 200)
+    driver, answered = Driver(), []
+    driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
+    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    for number in range(20):
+        pull = Pull(number, b"a", b"", (1, LAST))
+        pulls.enter(BOB.public_key, pull, lambda _page: answered.append("bob"))
+    pulls.enter(ALICE.public_key, pull, lambda _page: answered.append("alice"))
+    for _ in range(20):
+        asyncio.run(pulls._serve())
+    assert (answered.index("alice"), len(answered)) == (1, 21)
+
+
+def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log, pages = Log(), []
+    pulls = PendingPulls(log.store, lambda _request, seen, _events: seen, pytest.fail)
+    for number, key in enumerate((b"before", b"after")):
+        pulls.enter(BOB.public_key, Pull(number, key, b"", (1, LAST)), pages.append)
+    asyncio.run(pulls._serve())
+    fail_to_put(monkeypatch)
+    for key in (b"before", b"bad", b"after"):
+        log.run(PutRequest(key))
+    asyncio.run(pulls._serve())
+    assert [event.kv.key for page in pages for event in page.events] == [b"before"]
+    log.report(0, 1, 2)
+    asyncio.run(pulls._serve())
+    assert [event.kv.key for page in pages for event in page.events] == [b"before", b"after"]

@@ -43,6 +43,7 @@ from replica.store.driver import ALICE, BOB, GENESIS, NOW_MS, envelope, open_env
 from replica.store.test_machine import Tally, Total
 
 EVERYTHING = RangeRequest(b"\0", b"\0")
+LOCK_OUT = AccessSetRequest(ALICE.public_key, Access())
 WHOLE = EnvelopeFailure(13, failures.INTERNAL.message)
 
 
@@ -181,7 +182,7 @@ def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.Monk
         TxnRequest(success=(PutRequest(b"new"), DeleteRangeRequest(b"k1"), EVERYTHING)),
         LeaseGrantRequest(2),
         LeaseRevokeRequest(7),
-        AccessSetRequest(ALICE.public_key, Access()),
+        LOCK_OUT,
         Command(b"other"),
     ],
     ids=lambda operation: type(operation).__name__,
@@ -227,6 +228,7 @@ def test_a_machine_that_keeps_its_state_in_memory_is_undone() -> None:
 STEPS: dict[str, tuple[type, str, Callable[[Log], Envelope]]] = {
     "open": (Sessions, "open", lambda _log: open_envelope(2, signer=BOB)),
     "record": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), Command(b"a"))),
+    "rights": (Sessions, "record", lambda log: log.signed(LOCK_OUT, EVERYTHING)),
     "close": (Sessions, "close", lambda log: log.signed(PutRequest(b"bad"), CloseSession())),
     "member": (ModeTable, "take", lambda _log: of_member(0, NetworkReport(NOW_MS, 1, 1, 1, 1))),
 }
@@ -311,3 +313,19 @@ def test_fewer_members_than_a_quorum_cannot_undo_an_operation() -> None:
     log.report(0, 1)  # after an update, they withdraw their reports
     log.apply(of_member(2, FailureReport(1, ((2, 3, 1),))))
     assert keys_in(log.store) == [b"a"]
+
+
+def test_a_saved_state_remembers_what_is_still_to_be_reported(bug: pytest.MonkeyPatch) -> None:
+    """Whoever restarts from it or copies it reports too, even without the bug."""
+    log = Log()
+    fail_to_put(bug)
+    log.run(PutRequest(b"bad"))
+    bug.undo()
+    log.report(0)
+    log.store.commit()
+    log.store = Store(GENESIS, records=MemoryRecords(log.records.committed))
+    log.report(1)
+    assert not log.store.failed.is_certain(2)
+    log.report(2)
+    assert log.store.failed.is_certain(2)
+    assert log.replayed().digest() == log.store.digest()
