@@ -19,7 +19,7 @@ import msgspec
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.gateway.accounts import Accounts, Change
+from dwcp.gateway.accounts import Accounts, Change, refuse
 from dwcp.gateway.tokens import NO_NAME, Caller, Tokens
 from dwcp.outcomes import Answered
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
@@ -28,8 +28,10 @@ READ_EVERY_S: Final = 0.5
 READ_GAP_S_MIN: Final = 0.02
 """Logins cause additional reads, and anyone can try to log in."""
 VALID_S: Final = 5.0
+LOGIN_WAIT_S: Final = 1.0
 TRIES: Final = 20
 UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
+NOT_ENABLED: Final = "authentication is not enabled"
 NO_ADMIN: Final = (
     "the gateway's client may not read the cluster's users: give it `admin: true` in spec.access, "
     "or start the gateway with --users"
@@ -53,7 +55,7 @@ class AccountStore:
         """Why only the version of the accounts is known, and whether they are enabled."""
         self._valid_until_s = -math.inf
         self._reads_begun = self._last_read = 0
-        self._wanted, self._was_read = asyncio.Event(), asyncio.Event()
+        self._wanted, self._read_ended = asyncio.Event(), asyncio.Event()
         self.tokens = Tokens(self._stored, secret)
 
     @property
@@ -72,6 +74,17 @@ class AccountStore:
     def current(self) -> Accounts:
         """The accounts by which callers are judged. Raises errors.DWCPError if in doubt."""
         if not self.is_known:
+            raise errors.TimedOut(UNKNOWN)
+        return self.last_known()
+
+    @property
+    def was_read(self) -> bool:
+        """True once the accounts have been read."""
+        return self._accounts.revision > 0
+
+    def last_known(self) -> Accounts:
+        """Like `current`, but the accounts may be old."""
+        if not self.was_read:
             raise errors.TimedOut(UNKNOWN)
         if self._problem and self._accounts.enabled:
             raise errors.Refused(errors.PERMISSION_DENIED, self._problem)
@@ -94,7 +107,7 @@ class AccountStore:
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
                 while self._last_read < wanted:
-                    await self._was_read.wait()
+                    await self._read_ended.wait()
         except TimeoutError:
             raise errors.TimedOut(UNKNOWN) from None
 
@@ -109,15 +122,23 @@ class AccountStore:
                 _log.info("the cluster's users can't be read now: %s", error)
             else:
                 self._last_read = self._reads_begun
-                self._was_read.set()
-                self._was_read.clear()
+                self._read_ended.set()
+                self._read_ended.clear()
             await asyncio.sleep(READ_GAP_S_MIN)
             with suppress(TimeoutError):
                 async with asyncio.timeout(READ_EVERY_S):
                     await self._wanted.wait()
 
     async def authenticate(self, name: str, password: str, address: str) -> str:
-        """A token that ends with the version of the accounts. Raises errors.Refused."""
+        """A token that ends with the version of the accounts. Raises errors.DWCPError.
+
+        Old accounts will do during an outage, because a token is checked again when it is used.
+        """
+        with suppress(TimeoutError, errors.TimedOut):
+            async with asyncio.timeout(LOGIN_WAIT_S if self.was_read else None):
+                await self.refresh()  # the user may be a moment old
+        if not self.last_known().enabled:
+            refuse(NOT_ENABLED)
         token = await self.tokens.authenticate(name, password, address)
         return f"{token}.{self._accounts.revision}"
 
@@ -127,8 +148,11 @@ class AccountStore:
         return version.isdecimal() and int(version) > self._accounts.revision
 
     def user_of(self, caller: Caller, *, may_be_expired: bool = False) -> str | None:
-        """The caller's name, or None if authentication is disabled. Raises errors.DWCPError."""
-        accounts = self.current()
+        """The caller's name, or None if authentication is disabled. Raises errors.DWCPError.
+
+        It is taken from the last known accounts: check `is_known` first.
+        """
+        accounts = self.last_known()
         if not accounts.enabled:
             return None
         if caller.token:

@@ -10,7 +10,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.gateway import file_users
-from dwcp.gateway.account_store import AccountStore
+from dwcp.gateway.account_store import NOT_ENABLED, AccountStore
 from dwcp.gateway.accounts import END, ROOT, Accounts, Change, Permission, refuse
 from dwcp.gateway.backend import Backend, Unsupported
 from dwcp.gateway.messages import named
@@ -71,11 +71,9 @@ async def authenticate(backend: Backend, m: pb.AuthenticateRequest) -> pb.Authen
     address = backend.rights.caller.address
     if backend.logins is not None:
         token = await backend.logins.tokens.authenticate(m.name, m.password, address)
+    elif backend.accounts is None:
+        refuse(NOT_ENABLED)
     else:
-        if backend.accounts is not None:
-            await backend.accounts.refresh()  # the user may be a moment old
-        if backend.accounts is None or not backend.accounts.current().enabled:
-            refuse("authentication is not enabled")
         token = await backend.accounts.authenticate(m.name, m.password, address)
     return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
 

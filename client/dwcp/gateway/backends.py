@@ -60,6 +60,8 @@ class Backends:
             return self._backend_of(caller, "")
         if need is Need.ANYONE:
             return self._backend_of(Caller(address=caller.address), "")
+        if need is Need.LAST_KNOWN_USER and (store is None or store.was_read):
+            return self._identify(caller)
         if self._has_to_wait(caller):
             return None
         backend = self._identify(caller)

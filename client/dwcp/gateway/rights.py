@@ -45,6 +45,8 @@ class Need(Enum):
     """Who may call a method while authentication is enabled."""
 
     ANYONE = auto()
+    LAST_KNOWN_USER = auto()
+    """Also while the accounts cannot be read. For views of an outage, which contain no keys."""
     USER = auto()
     ROOT = auto()
 
@@ -55,6 +57,7 @@ def _methods(need: Need, **services: str) -> dict[str, Need]:
 
 NEEDS: Final = {
     **_methods(Need.ANYONE, Auth="Authenticate", Console="page site login logout"),
+    **_methods(Need.LAST_KNOWN_USER, Console="overview evidence"),
     **_methods(
         Need.USER,
         KV="Range Put DeleteRange Txn",
@@ -65,7 +68,7 @@ NEEDS: Final = {
         Cluster="MemberList",
         Maintenance="Alarm",  # `etcdctl endpoint health` lists alarms; changing them needs root
         Auth="UserGet RoleGet",
-        Console="session clusters overview evidence keys key watch leases edit revoke document",
+        Console="session clusters keys key watch leases edit revoke document",
     ),
     **_methods(
         Need.ROOT,

@@ -148,14 +148,22 @@ async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
     monkeypatch.setattr(account_store, "VALID_S", 0.6)
     async with cluster(tmp_path) as members:
         here = await members.gateway()
-        await here.ok("cluster/member/list")
+        _, ann = await here.enable()
         monkeypatch.setattr(here.backends.own.accounts, "_timeout_ms", 300)
         for node in members.loopback.nodes:
             node.deaf = True
-        await here.becomes(UNAVAILABLE, "cluster/member/list")
+        await here.becomes(UNAVAILABLE, "cluster/member/list", ann)
+        monkeypatch.setattr(account_store, "LOGIN_WAIT_S", 0.01)
+        for route, token, status in (
+            ("overview", await here.log_in("ann"), 200),
+            ("overview", "", 401),
+            ("leases", ann, 503),
+        ):
+            async with here.console(route, token) as answer:
+                assert answer.status == status, route
         for node in members.loopback.nodes:
             node.deaf = False
-        await here.becomes(0, "cluster/member/list")
+        await here.becomes(0, "cluster/member/list", ann)
 
 
 @in_loop
