@@ -129,7 +129,7 @@ class _Stream:
                 await self._cancel(request.cancel_request.watch_id)
             case "progress_request":
                 await self._backend.rights.permit_method("Watch.Watch")
-                if self._progress is None or self._progress.done():
+                if not self._closing and (self._progress is None or self._progress.done()):
                     self._progress = self.start(self._report_progress())
 
     async def _put(self, item: _Queued) -> None:
