@@ -53,7 +53,7 @@ _UNKNOWN: Final = header_block((b"grpc-status", b"2"))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
 _SUCCEEDED: Final = "grpc-0"
 _CANCELLED: Final = "grpc-1"
-_TASK_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
+_MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
 _CALL_BYTES: Final = 8192
@@ -336,7 +336,7 @@ def _framed(answer: Message) -> bytes:
 
 def _refuse(stream: Stream, code: int, message: str) -> None:
     """End a call with an error. Headers are sent again only if none were."""
-    text = quote(message, safe=_TASK_SAFE).encode()
+    text = quote(message, safe=_MESSAGE_SAFE).encode()
     trailers = header_block((b"grpc-status", b"%d" % code), (b"grpc-message", text))
     stream.answer(b"", b"", trailers if stream.begun else _HEAD + trailers)
 

@@ -8,12 +8,14 @@ import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 from time import thread_time
 
 import aiohttp
 import grpc
 import pytest
 
+from client.gateway.guarded import cluster
 from client.gateway.harness import Running, running
 from client.gateway.test_http2 import ASKED, PUT, RANGE, Raw, raw
 from dwcp import listener
@@ -179,6 +181,16 @@ async def test_no_body_is_awaited_from_a_caller_without_credentials() -> None:
             writer.write(head.encode() + b" " * 32_768)
             assert await asyncio.wait_for(reader.readline(), 20) == b"HTTP/1.1 400 Bad Request\r\n"
             writer.close()
+
+
+@in_loop
+async def test_the_console_takes_only_a_small_body_from_strangers(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        here = await members.gateway(file=False)
+        await here.enable()
+        for size, too_large in ((16_384, False), (40_000, True)):
+            async with here.console("login", "", {"name": "", "password": "x" * size}) as answer:
+                assert (answer.status == 413) == too_large
 
 
 @in_loop
