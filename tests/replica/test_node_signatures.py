@@ -225,3 +225,8 @@ async def test_signature_checks_count_towards_the_share_of_all_but_the_leader(
         assert (pause is not None) == is_paused
         if pause is not None:
             await pause
+
+
+def test_a_flood_of_a_members_own_requests_costs_no_signature_checks() -> None:
+    own = Envelope(GENESIS.members[3].identity, b"report", bytes(64))
+    assert QUESTIONS.message(Forward((own,) * 250)) == []

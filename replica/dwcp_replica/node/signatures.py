@@ -89,7 +89,8 @@ class SignatureFinder:
             case CheckpointVote(header, state, member, sig):
                 yield from self._vote("checkpoint", header, member, sig, state)
             case Forward(envelopes):
-                yield from self._envelopes(envelopes)
+                # the core drops most of a member's flood without looking at the signatures
+                yield from self._envelopes(one for one in envelopes if one.client not in self._keys)
             case Entries():
                 yield from self._headers(entry.header for entry in message.entries)
                 yield from self._headers(message.links)
