@@ -20,6 +20,7 @@ import tempfile
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,7 @@ from replica.harness import Http, Operator, Place, Processes
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGE: Final = ROOT / "docs" / "reference" / "liars.md"
 DOWN: Final = "down"
+STARTS_MAX: Final = 3
 SHARE_MIN: Final = 1 / 3
 WAIT_S_MAX: Final = 5 * Parameters().request_timeout_ms / 1000
 
@@ -69,8 +71,8 @@ async def write(client: Client, seconds: float) -> tuple[int, float]:
     return writes, longest_s
 
 
-async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: float) -> Cell:
-    """Run one cluster. Its first member leads at the start."""
+async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: float) -> Cell | None:
+    """Run one cluster. Returns None if its first member does not lead at the start."""
     with Processes(folder) as cluster:
         places = cluster.places
         if strategy != DOWN:
@@ -79,13 +81,15 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
             liar.strategy = strategy
         cluster.start_all()
         async with Http() as http:
+            for place in places:
+                await http.eventually(partial(http.is_up, place), what=place.name, seconds=90)
             operator = Operator(http, [cluster.client])
             operator.protocol = protocol
             operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
             genesis = await operator.bootstrap(places, Parameters())
             before = await http.status(places[1])
             if before["primary"] != places[0].name:
-                raise RuntimeError("another member took the lead at the start: run this again")
+                return None
             if strategy == DOWN:
                 cluster.kill(places[3])
             async with Client.connect(genesis.record, cluster.client) as client:
@@ -97,8 +101,11 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
 
 def run(protocol: Protocol, strategy: str, seconds: float) -> Cell:
     """Measure one cell in a temporary folder."""
-    with tempfile.TemporaryDirectory() as folder:
-        return asyncio.run(measure(Path(folder), protocol, strategy, seconds))
+    for _ in range(STARTS_MAX):
+        with tempfile.TemporaryDirectory() as folder:
+            if cell := asyncio.run(measure(Path(folder), protocol, strategy, seconds)):
+                return cell
+    raise SystemExit("the first member keeps losing the lead at the start: use an idle machine")
 
 
 def main() -> int:
