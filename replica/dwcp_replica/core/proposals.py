@@ -41,6 +41,8 @@ def next_batch(core: Core) -> Batch | None:
         return Batch(stamp_ms, (), core.switch_wanted)
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):
         return None
+    if core.log.last > core.final and not core.pool.has_unproposed_of_clients:
+        return None  # members' requests must not fill the pipeline in front of clients' requests
     return Batch(stamp_ms, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
 
 

@@ -196,6 +196,11 @@ class RequestPool:
         """True if there are requests that are not in the log."""
         return bool(self._queues)
 
+    @property
+    def has_unproposed_of_clients(self) -> bool:
+        """True if one of them is not a member's own."""
+        return not self.members.issuperset(self._queues)
+
     def stale(self, digest: bytes) -> bool:
         """True if a primary must not propose this request: it is in the log or recently executed.
 

@@ -131,3 +131,11 @@ def test_a_raft_leader_that_ignores_f_plus_one_members_is_replaced_in_the_same_e
     talk.wait(750)
     assert talk.values(1) == [b"own", b"own"]
     assert talk.replicas[1].standing().epoch == 0
+
+
+def test_members_requests_do_not_fill_the_pipeline() -> None:
+    talk = Conversation()
+    talk.receive(0, 3, Forward(own(talk, 3, 20)))
+    assert talk.replicas[0].standing().last == 1
+    talk.submit(0, "a", "1")
+    assert talk.replicas[0].standing().last == 2
