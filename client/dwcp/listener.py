@@ -25,7 +25,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -52,20 +52,43 @@ ANSWER_BYTES_MAX: Final = 32 * MIB
 """A larger answer counts as this large, so that a client can still read a very large range."""
 PAUSE_S_MAX: Final = 0.5
 """The longest pause of a pool that has used its share. The kubelet waits 1 s for a probe."""
-_OPEN_S: Final = 0.0003
+_OPEN_S: Final = 0.0005
 """About what it takes to set up a connection's transport and protocol, or TLS, and to close it."""
 _STEP_S: Final = 0.00003
 """About what it takes to read and queue a slice."""
 _WAKE_S, _WAKE_BYTE_S = 0.001, 3e-6
 """What a request may take after `Accepted.turn`, and how much more for each of its bytes."""
-_TLS_BYTES: Final = 48 * 1024
-"""About the memory of an idle TLS connection."""
+_HANDSHAKE_S: Final = 0.005
+"""Enough for a TLS handshake and a first request."""
+_TLS_BYTES: Final = 96 * 1024
+"""About the memory of a TLS connection in its handshake."""
 _FILES_MAX: Final = 65_536
 _ACCEPTS_MAX: Final = 256
 """The connections that are accepted in one iteration of the event loop."""
 
 _log = logging.getLogger(__name__)
-_Item = TypeVar("_Item", "Accepted", "_Address")
+_Item = TypeVar("_Item", bound="_Usage")
+
+
+class _Usage:
+    """The time that a connection or an address has used, for its place in a queue.
+
+    The first moments are free, and the oldest goes first. So a crowd of real clients gets through
+    one after another. If all handshakes advanced together, they could all time out.
+    """
+
+    _numbers = itertools.count()
+
+    def __init__(self) -> None:
+        self.number = next(self._numbers)
+        self.used_s = 0.0
+        self._free_s = _HANDSHAKE_S
+
+    def use(self, cost_s: float) -> None:
+        if self._free_s > cost_s:
+            self._free_s -= cost_s
+        else:
+            self.used_s, self._free_s = self.used_s + cost_s, 0.0
 
 
 class _FairQueue(Generic[_Item]):
@@ -74,7 +97,7 @@ class _FairQueue(Generic[_Item]):
     def __init__(self) -> None:
         self.items: dict[_Item, int] = {}
         self._tickets: dict[int, _Item] = {}
-        self._heap: list[tuple[float, int]] = []
+        self._heap: list[tuple[float, int, int]] = []
         self._now_s = 0.0
         self._count = itertools.count()
 
@@ -82,11 +105,11 @@ class _FairQueue(Generic[_Item]):
         item.used_s = max(item.used_s, self._now_s)  # an idle item saves up nothing
         ticket = self.items[item] = next(self._count)
         self._tickets[ticket] = item
-        heapq.heappush(self._heap, (item.used_s, ticket))
+        heapq.heappush(self._heap, (item.used_s, item.number, ticket))
 
     def pop(self) -> _Item:
         while True:
-            used_s, ticket = heapq.heappop(self._heap)
+            used_s, _, ticket = heapq.heappop(self._heap)
             if (item := self._tickets.get(ticket)) is None:
                 continue
             self.remove(item)
@@ -101,13 +124,13 @@ class _FairQueue(Generic[_Item]):
             self._heap.clear()
 
 
-@dataclass(slots=True, eq=False)
-class _Address:
+class _Address(_Usage):
     """The connections of a pool that come from one IP address, the oldest first."""
 
-    connections: dict[Accepted, None] = field(default_factory=dict)
-    waiting: _FairQueue[Accepted] = field(default_factory=_FairQueue)
-    used_s: float = 0.0
+    def __init__(self) -> None:
+        super().__init__()
+        self.connections: dict[Accepted, None] = {}
+        self.waiting: _FairQueue[Accepted] = _FairQueue()
 
 
 class Pool:
@@ -215,11 +238,12 @@ class Pool:
             self._loop.call_soon(self._serve)
 
 
-class Accepted(asyncio.Protocol, asyncio.Transport):
+class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
     """One connection: the protocol of the real transport, and the transport of the server."""
 
     def __init__(self, listener: Listener, accepted: socket.socket, host: str) -> None:
         """Join the strangers. Even setting up the transport waits for its turn."""
+        super().__init__()
         self._listener = listener
         self._socket: socket.socket | None = accepted
         self._transport: asyncio.Transport = _NoTransport()
@@ -234,7 +258,6 @@ class Accepted(asyncio.Protocol, asyncio.Transport):
         self._cost_s = 0.0
         self.host = host
         self.held_bytes = 0
-        self.used_s = 0.0
         self.is_trusted = False
         self._pool: Pool | None = listener.strangers
         self.address = self._pool.add(self)
@@ -283,8 +306,8 @@ class Accepted(asyncio.Protocol, asyncio.Transport):
         """Count processor time that the server has spent on this connection."""
         if self._pool is not None:
             self._cost_s += cost_s
-            self.used_s += cost_s
-            self.address.used_s += cost_s
+            self.use(cost_s)
+            self.address.use(cost_s)
             self._pool.spend(cost_s)
 
     async def turn(self, size_bytes: int = 0) -> None:

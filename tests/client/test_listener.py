@@ -144,6 +144,30 @@ def test_a_flood_gets_its_share_and_others_go_first(
     run(scenario())
 
 
+def test_a_crowd_of_real_clients_is_admitted_one_after_another(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If all handshakes advanced together, they would all time out before one is complete."""
+    limit(monkeypatch, slice_bytes=1)
+    steps: list[bytes] = []
+
+    def take(connection: Accepted, data: bytes) -> None:
+        steps.append(data)
+        connection.charge(0.0005)
+
+    async def scenario() -> None:
+        async with (port := Port(take, None)).open() as found:
+            writers = [(await port.connect(f"127.0.0.{1 + n % 20}"))[1] for n in range(40)]
+            await until(lambda: found.strangers.count == 40, what="all are accepted")
+            await until(lambda: found.strangers.is_free, what="all are set up")
+            for writer in writers:
+                writer.write(b"123")
+            await until(lambda: len(steps) == 120, what="all handshakes")
+            assert steps[:40].count(b"3") >= 8
+
+    run(scenario())
+
+
 def test_idle_connections_evict_only_their_own_kind(
     run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
