@@ -198,12 +198,15 @@ class Transactions:
     def _check(
         self, operations: list[PutRequest | RangeRequest | DeleteRangeRequest]
     ) -> Failure | None:
-        for put in operations:
-            if type(put) is PutRequest and (failure := self._keys.check_put(put)):
+        for one in operations:
+            if type(one) is PutRequest and (failure := self._keys.check_put(one)):
                 return failure
-        for read in operations:
-            if type(read) is RangeRequest and (failure := self._keys.check_range(read)):
-                return failure
+            if type(one) is RangeRequest:
+                # unlike a range by itself, etcd doesn't take a negative revision for the newest
+                if one.revision < min(0, self._keys.head.compacted):
+                    return failures.COMPACTED
+                if failure := self._keys.check_range(one):
+                    return failure
         return None
 
     def _choose(self, request: TxnRequest) -> _Taken:

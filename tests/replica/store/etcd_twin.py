@@ -75,13 +75,13 @@ class Twin:
     def execute(self, operation: Any) -> Any:
         now, changes = dict(self.snapshots[-1]), []
         if isinstance(operation, TxnRequest):
-            taken = self.taken(operation, now)
-            for kinds in (PutRequest, RangeRequest):  # etcd checks the puts first
-                for item in taken:
-                    if isinstance(item, kinds):
-                        result = self.run(item, dict(now), [], now)
-                        if isinstance(result, Failure):
-                            return result
+            for item in self.taken(operation, now):
+                if isinstance(item, RangeRequest) and 0 != item.revision < self.compacted:
+                    return COMPACTED
+                if isinstance(item, PutRequest | RangeRequest):
+                    result = self.run(item, dict(now), [], now)
+                    if isinstance(result, Failure):
+                        return result
         result = self.run(operation, now, changes, self.snapshots[-1])
         if isinstance(result, Failure):
             return result

@@ -396,3 +396,10 @@ def test_the_largest_limit_is_like_no_limit(revision: int) -> None:
     limited = run(store, RangeRequest(*ALL, limit=2**63 - 1, revision=revision))
     assert limited == run(store, RangeRequest(*ALL, revision=revision))
     assert limited.kvs
+
+
+def test_a_transaction_is_checked_in_order_as_in_etcd() -> None:
+    store, _ = make()
+    steps = (RangeRequest(b"k", revision=-2), PutRequest(b"k", lease=9))
+    assert "compacted" in run(store, TxnRequest(success=steps)).message
+    assert "lease not found" in run(store, TxnRequest(success=steps[::-1])).message
