@@ -164,7 +164,8 @@ async def role_get(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGet
     if backend.logins is not None:
         return await file_users.role(backend, m)
     found = await _store(backend).read()
-    permissions = [EVERYTHING] if m.role == ROOT else map(_message, found.role(m.role))
+    held = found.role(m.role)
+    permissions = [EVERYTHING] if m.role == ROOT else map(_message, held)
     return pb.AuthRoleGetResponse(header=backend.header(backend.newest), perm=permissions)
 
 

@@ -7,8 +7,9 @@ that is older than its own, and checks again when that key is deleted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from functools import wraps
+from typing import Any, Final, TypeVar
 
 from dwcp import errors
 from dwcp.calls import prefix_end
@@ -39,19 +40,41 @@ SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
 """The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
 
+_In = TypeVar("_In")
+_Out = TypeVar("_Out")
+_Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
 
+
+def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
+    """In etcd these services are clients of KV, and lose the codes of its errors."""
+
+    @wraps(handler)
+    async def handle(backend: Backend, m: _In) -> _Out:
+        try:
+            return await handler(backend, m)
+        except errors.Refused as refused:
+            if refused.code == errors.INTERNAL or isinstance(refused, errors.TooLarge):
+                raise
+            raise errors.Refused(UNKNOWN, str(refused)) from None
+
+    return handle
+
+
+@_with_unknown_code
 async def acquire(backend: Backend, m: lock.LockRequest) -> lock.LockResponse:
     """Lock.Lock: waits until this lease holds the lock."""
     key, _, revision = await _take(backend, m.name, m.lease or await _new_lease(backend), b"")
     return lock.LockResponse(header=backend.header(revision), key=key)
 
 
+@_with_unknown_code
 async def release(backend: Backend, m: lock.UnlockRequest) -> lock.UnlockResponse:
     """Lock.Unlock."""
     header, _ = await backend.ask(DeleteRangeRequest(m.key), DeleteRangeResponse)
     return lock.UnlockResponse(header=backend.header(header.revision))
 
 
+@_with_unknown_code
 async def campaign(backend: Backend, m: election.CampaignRequest) -> election.CampaignResponse:
     """Election.Campaign: waits until this lease's candidate is elected."""
     lease = m.lease or await _new_lease(backend)
@@ -60,6 +83,7 @@ async def campaign(backend: Backend, m: election.CampaignRequest) -> election.Ca
     return election.CampaignResponse(header=backend.header(revision), leader=leader)
 
 
+@_with_unknown_code
 async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.ProclaimResponse:
     """Election.Proclaim: updates the leader's value."""
     _check_leader(m)
@@ -69,6 +93,7 @@ async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.Pr
     return election.ProclaimResponse(header=backend.header(revision))
 
 
+@_with_unknown_code
 async def resign(backend: Backend, m: election.ResignRequest) -> election.ResignResponse:
     """Election.Resign: deletes the candidate's key if it still exists."""
     _check_leader(m)
@@ -79,6 +104,7 @@ async def resign(backend: Backend, m: election.ResignRequest) -> election.Resign
     return election.ResignResponse(header=backend.header(header.revision))
 
 
+@_with_unknown_code
 async def leader(backend: Backend, m: election.LeaderRequest) -> election.LeaderResponse:
     """Election.Leader: returns the current leader."""
     revision, found = await _oldest(backend, m.name)
@@ -123,10 +149,7 @@ async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tupl
     prefix = name + b"/"
     key = prefix + b"%x" % (lease % 2**64)
     asked = TxnRequest((_created(key, 0),), (PutRequest(key, value, lease),), (RangeRequest(key),))
-    try:
-        header, done = await backend.ask(asked, TxnResponse)
-    except errors.Refused as refused:
-        raise errors.Refused(UNKNOWN, str(refused)) from None
+    header, done = await backend.ask(asked, TxnResponse)
     created = header.revision
     if not done.succeeded:
         (found,) = done.responses

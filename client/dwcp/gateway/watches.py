@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 from dwcp import errors
 from dwcp.gateway.backend import Backend
 from dwcp.gateway.batches import batches
-from dwcp.gateway.messages import event_messages, named
+from dwcp.gateway.messages import event_messages
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.tokens import NO_NAME
 from dwcp.watch import News, Watch
@@ -38,7 +38,9 @@ EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
 NO_WATCH: Final = -1
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
+COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+_CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
 _FILTERS: Final[tuple[Literal["NOPUT", "NODELETE"], ...]] = ("NOPUT", "NODELETE")
 _Queued = pb.WatchResponse | Sequence[pb.WatchResponse] | Exception
 
@@ -55,6 +57,14 @@ async def watch(
                 yield response
     finally:
         await stream.close()
+
+
+def _reason(refused: errors.Refused) -> str:
+    """Why a watch was not created. etcd's Go client compares this text, to sign in again."""
+    if refused.code == errors.INVALID_ARGUMENT and str(refused) != NO_NAME:
+        return EMPTY_RANGE
+    name = _CODE_NAMES.get(refused.code)
+    return str(refused) if name is None else f"rpc error: code = {name} desc = {refused}"
 
 
 class _Entry:
@@ -150,22 +160,23 @@ class _Stream:
     # --- watches -----------------------------------------------------------------------------
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
-        filters = [named(_FILTERS, one, "filters") for one in request.filters]
-        if request.watch_id in self._watches and request.watch_id:
-            return await self._refuse(DUPLICATE_ID)
+        filters = [name for number, name in enumerate(_FILTERS) if number in request.filters]
+        if request.start_revision < 0:
+            return await self._refuse(COMPACTED)
         try:
             watch = self._backend.watch(
                 request.key,
                 request.range_end,
-                start_revision=max(request.start_revision, 0),
+                start_revision=request.start_revision,
                 filters=filters,
                 prev_kv=request.prev_kv,
                 progress=True,
             )
             revision, compacted = await self._read_history()
         except errors.Refused as refused:
-            empty = refused.code == errors.INVALID_ARGUMENT and str(refused) != NO_NAME
-            return await self._refuse(EMPTY_RANGE if empty else str(refused))
+            return await self._refuse(_reason(refused))
+        if request.watch_id in self._watches and request.watch_id:
+            return await self._refuse(DUPLICATE_ID)
         number = request.watch_id or self._free_number()
         header = self._backend.header(revision)
         await self._put(pb.WatchResponse(header=header, watch_id=number, created=True))

@@ -52,6 +52,8 @@ def accounts(*permissions: Permission) -> Accounts:
         (RangeRequest(b"a", b"d"), [(b"a", b"c"), (b"b", b"d")], True),
         (RangeRequest(b"a", b"d"), [(b"a", b"b"), (b"c", b"d")], False),
         (RangeRequest(b"a", b"\0"), [(b"a", b"z")], False),
+        (RangeRequest(b"c", b"b"), [(b"a", b"c")], False),
+        (RangeRequest(b"c", b"b"), [(b"a", b"d")], True),
         (RangeRequest(b"a", b"\0"), [(b"", b"\0")], True),
         (RangeRequest(b"a"), [(b"a", b"")], True),
         (RangeRequest(b"a\0"), [(b"a", b"")], False),
@@ -197,3 +199,12 @@ async def test_damaged_users_lock_everyone_out_until_an_administrator_helps(tmp_
             if "users" not in await here.ok("auth/user/list"):
                 await here.enable()
         assert (await here.ok("auth/user/list"))["users"] == ["ann", "root"]
+
+
+@in_loop
+async def test_the_role_root_exists_only_once_it_was_added(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        here = await members.gateway()
+        assert await here.code("auth/role/get", role="root") == errors.FAILED_PRECONDITION
+        await here.ok("auth/role/add", name="root")
+        assert (await here.ok("auth/role/get", role="root"))["perm"]

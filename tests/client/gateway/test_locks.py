@@ -47,3 +47,11 @@ async def test_a_leader_that_proclaims_without_its_lease_can_still_expire() -> N
             await locks.proclaim(found.backend, election.ProclaimRequest())
         with pytest.raises(errors.Refused, match='"leader" field must be provided'):
             await locks.resign(found.backend, election.ResignRequest())
+
+
+@in_loop
+async def test_errors_have_the_code_unknown_as_in_etcd() -> None:
+    async with running() as found:
+        with pytest.raises(errors.Refused, match="key is not provided") as refused:
+            await locks.release(found.backend, lock.UnlockRequest())
+        assert refused.value.code == locks.UNKNOWN

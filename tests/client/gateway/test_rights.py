@@ -208,7 +208,8 @@ async def test_a_stream_from_before_auth_enable_gets_nothing(tmp_path: Path) -> 
         await members.admin.put("secret/db", "x")
         for request in (None, watch(SECRET)):
             found = await answer_to(watching, request)
-            assert found.get("cancel_reason") == "etcdserver: user name is empty", found
+            reason = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+            assert found.get("cancel_reason") == reason, found
         assert (await answer_to(renewing, {"ID": 1}))["error"]["code"] == NO_NAME
         assert (await answer_to(watching, {"progress_request": {}}))["error"]["code"] == NO_NAME
 

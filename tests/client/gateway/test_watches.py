@@ -63,7 +63,7 @@ def test_several_watches_on_one_stream_in_order() -> None:
     async def scenario(stream: Stream, found: Running) -> None:
         first = await stream.create(b"a/", range_end=b"a0", prev_kv=True)
         assert (first.watch_id, first.created, first.header.revision) == (0, True, 1)
-        second = await stream.create(b"b", watch_id=7, filters=[pb.WatchCreateRequest.NOPUT])
+        second = await stream.create(b"b", watch_id=7, filters=[pb.WatchCreateRequest.NOPUT, 77])
         assert second.watch_id == 7
         again = await stream.create(b"c", watch_id=7)
         assert (again.watch_id, again.canceled, again.cancel_reason) == (
@@ -71,8 +71,10 @@ def test_several_watches_on_one_stream_in_order() -> None:
             True,
             watches.DUPLICATE_ID,
         )
-        empty = await stream.create(b"z", range_end=b"a")
+        empty = await stream.create(b"z", range_end=b"a", watch_id=7)
         assert (empty.canceled, empty.cancel_reason) == (True, watches.EMPTY_RANGE)
+        negative = await stream.create(b"a", start_revision=-1)
+        assert (negative.canceled, negative.cancel_reason) == (True, watches.COMPACTED)
         await found.client.put("a/1", "one")
         await found.client.put("b", "not seen")
         await found.client.put("a/1", "two")
