@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -33,13 +36,16 @@ class Refusal:
     ours: str
     theirs: str | None = None
     user: str = ""
+    request: Callable[[Message], bool] = lambda _request: True
 
-    def covers(self, method: str, user: str, ours: object, theirs: object = None) -> bool:
-        """True if this allows DWCP's answer. `theirs` is None until etcd was asked."""
+    def covers(self, method: str, user: str, request: Message, *answers: object) -> bool:
+        """True if this allows DWCP's answer. etcd's answer follows, once it was asked."""
+        ours, theirs = (*answers, None)[:2]
         pairs = [(self.method, method), (self.user, user), (self.ours, ours)]
         if self.theirs is not None:
             pairs.append((self.theirs, theirs))
-        return all(isinstance(v, str | Error) and re.match(rule, str(v)) for rule, v in pairs)
+        matches = (isinstance(v, str | Error) and re.match(rule, str(v)) for rule, v in pairs)
+        return all(matches) and self.request(request)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,7 @@ class Mask:
     quote: str
     message: str
     hide: Callable[[Any], None]
+    user: str = ""
 
 
 def _cleared(*names: str) -> Callable[[Message], None]:
@@ -67,19 +74,61 @@ def _round_ttl(message: Any) -> None:
     message.TTL = min(message.TTL, 1)
 
 
+def _attaches_a_key(request: Message) -> bool:
+    return any(one.DESCRIPTOR.name == "PutRequest" and one.lease for one in parts(request))
+
+
+def _hides_an_access(request: Message) -> bool:
+    """True for a transaction with something that etcd doesn't check."""
+    inner = list(parts(request))[1:]
+    names = [one.DESCRIPTOR.name for one in inner]
+    return "TxnRequest" in names or any(
+        name == "PutRequest" and one.prev_kv for name, one in zip(names, inner, strict=True)
+    )
+
+
+LEASE_RIGHTS: Final = "a user must be allowed to write all its keys"
 SEVERAL: Final = "If a request has several faults, the error may name another one than etcd's"
+NO_USER: Final = "[23] etcdserver: user name is empty|16 etcdserver: invalid auth token"
+DENIED: Final = "[27] etcdserver: permission denied"
+LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
     Refusal("keys have at most 464 bytes", "KV|Lock|Election", "[23] a key has at most 464 bytes"),
     Refusal("change members in the", "Cluster.Member(Add|Remove|Update|Promote)", "12 members"),
     Refusal("replicas choose their leader", "Maintenance.MoveLeader", "12 replicas choose"),
     Refusal("there is only one version of the storage", "Maintenance.Downgrade", "12 there is"),
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),
-    Refusal("if it exceeds the [budget of an operation]", "KV.(Txn|Range)", "8 .*budget"),
+    Refusal("if it exceeds the [budget of an operation]", "KV.(Txn|Range)", "8 .*too many keys"),
     Refusal("passwords that they have hashed themselves", "Auth.User", "12 hashed passwords"),
     Refusal("Transactions can be nested 49 levels deep", "KV.Txn", "3 .*MaxDepth"),
-    Refusal("A number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
+    Refusal("a number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
     Refusal(SEVERAL, "KV.Put", "3 etcdserver: key not found", "5 .*lease not found"),
     Refusal(SEVERAL, "KV", "3 etcdserver: (key not found|invalid sort option)", "3 "),
+    Refusal(SEVERAL, "KV", f"{NO_USER}|{DENIED}", "3 "),
+    Refusal("Every call except `Authenticate` needs a user", "(?!KV.(Put|Range|Del))", NO_USER),
+    Refusal(
+        "`Compact`, and raising or clearing an alarm, need root",
+        "KV.Compact|Maintenance|Cluster.Member(?!List)",
+        DENIED,
+        user=LIMITED,
+    ),
+    Refusal(LEASE_RIGHTS, "Lease.LeaseKeepAlive", DENIED, user=LIMITED),
+    Refusal(LEASE_RIGHTS, "Lock.Lock|Election.(Campaign|Proclaim)", DENIED, user=LIMITED),
+    Refusal(LEASE_RIGHTS, "KV.Txn", DENIED, user=LIMITED, request=_attaches_a_key),
+    Refusal(
+        "Permissions are also checked in nested transactions, and for `prev_kv`",
+        "KV.Txn",
+        DENIED,
+        user=LIMITED,
+        request=_hides_an_access,
+    ),
+    Refusal("Users and roles take at most 1 MiB", "Auth", "8 users and roles|3 .*is too large"),
+    Refusal(
+        "The limit of 1.5 MiB applies to DWCP's own encoding",
+        "KV.(Txn|Range)|Lock|Election",
+        "3 .*is too large",
+    ),
+    Refusal("While the alarm `CORRUPT` is raised, reads fail too", "KV.(Range|Txn)", "15 "),
 )
 MASKS: Final = (
     Mask(
@@ -88,6 +137,8 @@ MASKS: Final = (
         _cleared("raft_term", "member_id", "cluster_id"),
     ),
     Mask("the remaining time is rounded up", "LeaseTimeToLiveResponse", _round_ttl),
+    Mask("`authRevision` counts differently", "AuthStatusResponse", _cleared("authRevision")),
+    Mask("`LeaseLeases` shows a user only", "LeaseLeasesResponse", _only_header, user=LIMITED),
     Mask("lists the replicas", "MemberListResponse", _only_header),
     Mask("always names the first member as the leader", "StatusResponse", _only_header),
     Mask("alarms apply to the whole cluster", "AlarmMember", _cleared("memberID")),
@@ -104,7 +155,17 @@ MASKS: Final = (
 )
 JOINED: Final = "one response for each revision; etcd may join past revisions in one response"
 PROGRESS: Final = "A progress request is also answered if the stream has no watch that has begun"
-QUOTES: Final = (*(one.quote for one in (*REFUSALS, *MASKS)), JOINED, PROGRESS)
+PASSWORDS: Final = "Passwords can be longer than 72 bytes"
+TIES: Final = "etcd's order of them is arbitrary"
+ENDED: Final = "A watch that a compaction cancels frees its id at once"
+QUOTES: Final = (
+    *(one.quote for one in (*REFUSALS, *MASKS)),
+    JOINED,
+    PROGRESS,
+    PASSWORDS,
+    TIES,
+    ENDED,
+)
 
 
 def parts(message: Message) -> Iterator[Message]:
@@ -123,3 +184,20 @@ def hide(mask: Mask, answer: Message) -> bool:
     for one in found:
         mask.hide(one)
     return bool(found)
+
+
+def order_ties(request: Any, answer: Any) -> None:
+    """Bring keys that sort as equal into one order. Hide those among which a limit chose."""
+    if request.DESCRIPTOR.name == "TxnRequest":
+        branch = request.success if answer.succeeded else request.failure
+        for pair in zip(branch, answer.responses, strict=False):
+            order_ties(*(one.ListFields()[0][1] for one in pair))
+    elif request.DESCRIPTOR.name == "RangeRequest" and request.sort_target and answer.count > 12:
+        # Go's sort is stable for up to 12 items
+        name = ("version", "create_revision", "mod_revision", "value")[request.sort_target - 1]
+        runs = [list(run) for _, run in groupby(answer.kvs, attrgetter(name))]
+        if answer.more:
+            runs[-1] = [type(kv)(**{name: getattr(kv, name)}) for kv in runs[-1]]
+        ordered = [copy(kv) for run in runs for kv in sorted(run, key=attrgetter("key"))]
+        del answer.kvs[:]
+        answer.kvs.extend(ordered)

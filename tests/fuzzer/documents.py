@@ -92,7 +92,8 @@ class _Round:
         members = Members(others=AUTHORS)
         self.genesis = members.genesis
         self.authors = [signer(name) for name in AUTHORS]
-        self.rules = Rules(self.genesis.hash(), members.verifier, EpochAuthors([self.genesis]))
+        authors = EpochAuthors([self.genesis])
+        self.rules = Rules(self.genesis.hash(), members.verifier, authors, self.failed)
         self.document = Document("a", self.rules)
         self.values = Values(draw, MAX_OPERATION_BYTES - 65_536 if large else 50_000)
         self.made: dict[bytes, _Made] = {}
@@ -116,6 +117,9 @@ class _Round:
             with self.report.measure("restoring a document", None, exempt=always):
                 again = Document.restore(self.document.dump(), self.rules)
                 assert again.view() == self.document.view(), "a restart keeps the content"
+
+    def failed(self, _document: str, _operation: bytes, error: Exception) -> None:
+        self.report.raised(error, "while merging")
 
     # --- steps ------------------------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ FREQUENT: Final = ("KV.Put", "KV.Put", "KV.Range", "KV.Range", "KV.Txn", "KV.Txn
 USERS: Final = ("root", "ann")
 PASSWORD: Final = "secret"
 LONG_TTL_S: Final = 3600
-UNAUTHENTICATED: Final = 16
+UNAVAILABLE: Final = 14
 WAIT_S: Final = 10.0
 """How long the responses of two streams may differ."""
 QUIET_S: Final = 0.25
@@ -55,7 +55,9 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
     async def compare(folder: Path) -> None:
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
-            url = await enter(etcd(program, folder, "--bcrypt-cost", "4", "--log-level", "fatal"))
+            url = await enter(
+                etcd(program, folder, "--bcrypt-cost", "4", "--log-outputs", "/dev/null")
+            )
             cluster = await enter(Tasks(folder))
             await cluster.bootstrap(PATIENT)
             client = await enter(Client.connect(cluster.genesis.record, cluster.client))
@@ -80,9 +82,8 @@ class _Server:
 
     async def ask(self, method: Method, request: Message, user: str) -> Answer:
         """Return the first response."""
-        stream = _Stream(self, method, user)
+        stream = _Stream(self, method, user, request)
         try:
-            await stream.send(request, last=not method.client_streams)
             async with asyncio.timeout(2 * TIMEOUT_MS / 1000):
                 await stream.begun.wait()
         finally:
@@ -96,19 +97,23 @@ class _Server:
 class _Stream:
     """One call. `answers` are its responses so far, and at last its error if it has failed."""
 
-    def __init__(self, server: _Server, method: Method, user: str) -> None:
+    def __init__(
+        self, server: _Server, method: Method, user: str, only: Message | None = None
+    ) -> None:
         token = [("token", server.tokens[user])] if user in server.tokens else []
-        self._call = server.channel.stream_stream(method.path)(metadata=token)
+        if only is None:
+            self._call = server.channel.stream_stream(method.path)(metadata=token)
+        else:
+            start = server.channel.unary_stream(method.path)
+            self._call = start(only.SerializeToString(), metadata=token)
         self._method = method
         self.answers: list[Answer] = []
         self.begun = asyncio.Event()
         self._reading = asyncio.create_task(self._read())
 
-    async def send(self, request: Message, *, last: bool = False) -> None:
+    async def send(self, request: Message) -> None:
         with suppress(grpc.RpcError, asyncio.InvalidStateError):  # `_read` gets the error
             await self._call.write(request.SerializeToString())
-            if last:
-                await self._call.done_writing()
 
     async def _read(self) -> None:
         try:
@@ -199,7 +204,10 @@ class _Round:
 
     def drawn(self, method: Method) -> Message:
         wide = self.draw.random() < 0.05
-        return method.request(**self.values.of(method.request.DESCRIPTOR, wide=wide))
+        fields = self.values.of(method.request.DESCRIPTOR, wide=wide)
+        if len(fields.get("password", "").encode()) > 72:  # see differences.PASSWORDS
+            fields["password"] = "a" * 72
+        return method.request(**fields)
 
     async def step(self, method: Method) -> None:
         request = self.drawn(method)
@@ -252,8 +260,15 @@ class _Round:
 
     async def watch(self, method: Method) -> None:
         """Create watches, change keys, and then cancel watches or ask for progress."""
+        if re.match(differences.NO_USER, str(await self.call("KV.Range", key=b"a"))):
+            # grpcio loses a call's error if it is still writing
+            await self.compare(method, method.request(create_request={"key": b"a"}))
+            return
         requests = [self.drawn(method) for _ in range(self.draw.choice((2, 6, 12)))]
         first = [one for one in requests if one.HasField("create_request")]
+        for number, request in enumerate(first, 100):
+            if request.create_request.start_revision > 0:  # see differences.ENDED
+                request.create_request.watch_id = number
         streams = [_Stream(server, method, self.user) for server in (self.ours, self.theirs)]
         try:
             for batch in (first, (), [one for one in requests if one not in first]):
@@ -264,13 +279,13 @@ class _Round:
                     await self.compare(METHODS[name], self.drawn(METHODS[name]))
                 ours, theirs = await _settled(*streams)
                 if ours != theirs:
-                    return self.differs(method, requests, ours, theirs)
+                    self.differs(method, requests, ours, theirs)
+                    return
         finally:
             for stream in streams:
                 await stream.close()
         self.report.sent[method.name] += 1
         self.report.accepted[method.name] += 1
-        return None
 
     # --- comparing --------------------------------------------------------------------------------
 
@@ -288,35 +303,46 @@ class _Round:
         elif ours.code == INTERNAL:
             self.report.find(f"Internal: {method.name}", f"{brief(request)}\n{ours.text}")
             raise RoundOver
-        if self.is_allowed(method, ours):
+        if self.is_allowed(method, request, ours):
             return ours
         if method.name == "Lease.LeaseGrant" and isinstance(ours, Message):
             request.ID = ours.ID
         theirs = await self.theirs.ask(method, request, self.user)
-        if not self.are_equal(ours, theirs) and not self.is_allowed(method, ours, theirs):
+        if (
+            isinstance(theirs, Error)
+            and theirs.code == UNAVAILABLE
+            and "etcdserver" not in theirs.text
+        ):
+            self.report.allowed["etcd crashed, as it does for a name of over 32 KiB"] += 1
+            raise RoundOver
+        answers = (request, ours, theirs)
+        if not self.are_equal(*answers) and not self.is_allowed(method, *answers):
             self.differs(method, [request], _lines(ours), _lines(theirs))
             both_failed = isinstance(ours, Error) and isinstance(theirs, Error)
             if not both_failed and not _READS.fullmatch(method.name):
                 raise RoundOver
         return ours
 
-    def is_allowed(self, method: Method, *answers: Answer) -> bool:
+    def is_allowed(self, method: Method, request: Message, *answers: Answer) -> bool:
         for refusal in differences.REFUSALS:
-            if refusal.covers(method.name, self.user, *answers):
+            if refusal.covers(method.name, self.user, request, *answers):
                 self.report.allowed[refusal.quote] += 1
                 return True
         return False
 
-    def are_equal(self, ours: Answer, theirs: Answer) -> bool:
+    def are_equal(self, request: Message, ours: Answer, theirs: Answer) -> bool:
         if isinstance(ours, Error) or isinstance(theirs, Error):
             return ours == theirs
         for answer in (ours, theirs):
+            differences.order_ties(request, answer)
             if answer.DESCRIPTOR.name == "LeaseTimeToLiveResponse":
                 answer.keys.sort()  # etcd's are in any order
             if answer.DESCRIPTOR.name == "LeaseLeasesResponse":
                 answer.leases.sort(key=lambda lease: lease.ID)  # the order depends on the clock
         for mask in differences.MASKS:
-            if ours != theirs and differences.hide(mask, ours) | differences.hide(mask, theirs):
+            if ours == theirs or not re.match(mask.user, self.user):
+                continue
+            if differences.hide(mask, ours) | differences.hide(mask, theirs):
                 self.report.allowed[mask.quote] += 1
         return ours == theirs
 

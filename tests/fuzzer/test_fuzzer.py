@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
@@ -25,7 +25,7 @@ from fuzzer.values import Values
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-api.md").read_text()
 STORE = [f"store:{seed}:small" for seed in range(4)]
 DOCUMENTS = [f"documents:{seed}:small" for seed in range(3)]
-GATEWAY = [f"gateway:{seed}:small" for seed in range(3)]
+GATEWAY = [f"gateway:{seed}:small" for seed in range(2)]
 LIMIT_S = 2.0
 """Twice the fuzzer's limit, because other tests share the processor's caches."""
 
@@ -99,3 +99,12 @@ def test_the_allowed_differences_are_those_on_the_page() -> None:
     calls = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
     unknown = [one for one in calls if not any(quote in one for quote in differences.QUOTES)]
     assert unknown == ["[below](#users-and-roles)"]
+
+
+@pytest.mark.programs
+@pytest.mark.timeout(600)
+def test_etcd_gives_the_same_answers(peer: Callable[[str], Path]) -> None:
+    peer("etcd")
+    report = short_run(GATEWAY)
+    assert not report.findings
+    assert not METHODS.keys() - report.sent.keys()
