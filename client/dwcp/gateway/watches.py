@@ -60,7 +60,7 @@ async def watch(
 
 
 def _reason(refused: errors.Refused) -> str:
-    """Why a watch was not created. etcd's Go client compares this text, to sign in again."""
+    """Why a watch was refused. etcd's Go client compares this text, to sign in again."""
     if refused.code == errors.INVALID_ARGUMENT and str(refused) != NO_NAME:
         return EMPTY_RANGE
     name = _CODE_NAMES.get(refused.code)
@@ -298,7 +298,7 @@ class _Stream:
             watch_id=number,
             canceled=True,
             compact_revision=compacted,
-            cancel_reason="" if compacted else str(refused),
+            cancel_reason="" if compacted else _reason(refused),
         )
 
     # --- progress ----------------------------------------------------------------------------
