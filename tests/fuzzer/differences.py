@@ -98,7 +98,7 @@ REFUSALS: Final = (
     Refusal("replicas choose their leader", "Maintenance.MoveLeader", "12 replicas choose"),
     Refusal("there is only one version of the storage", "Maintenance.Downgrade", "12 there is"),
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),
-    Refusal("if it exceeds the [budget of an operation]", "KV.(Txn|Range)", "8 .*too many keys"),
+    Refusal("if it exceeds the [budget of an operation]", "KV.Txn", "8 .*too many keys"),
     Refusal("passwords that they have hashed themselves", "Auth.User", "12 hashed passwords"),
     Refusal("Transactions can be nested 49 levels deep", "KV.Txn", "3 .*MaxDepth"),
     Refusal("a number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
@@ -122,6 +122,13 @@ REFUSALS: Final = (
         user=LIMITED,
         request=_hides_an_access,
     ),
+    Refusal(
+        "comparisons and operations in a `Txn`, including nested ones | 20,000",
+        "KV.Txn",
+        "3 etcdserver: too many operations",
+        request=lambda request: sum(1 for _ in parts(request)) > 20_000,
+    ),
+    Refusal("16 KiB for `Authenticate`", "Auth.Authenticate", "8 .*larger than max"),
     Refusal("Users and roles take at most 1 MiB", "Auth", "8 users and roles|3 .*is too large"),
     Refusal(
         "The limit of 1.5 MiB applies to DWCP's own encoding",
