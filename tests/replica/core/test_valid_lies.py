@@ -28,13 +28,14 @@ def leaders(talk: Conversation) -> set[tuple[int, int]]:
 def test_a_leader_cannot_hide_a_request_behind_its_own(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
     fillers, pool = own(talk, 0, 30), talk.replicas[0]._core.pool
-    add = pool.add
-    pool.add = lambda one, now_ms, **_: one in fillers and add(one, now_ms)  # type: ignore[method-assign,assignment]
+    add, allowed = pool.add, list[Envelope]()
+    pool.add = lambda one, now_ms, **_: one in allowed and add(one, now_ms)  # type: ignore[method-assign,assignment]
     request = talk.envelope("a", "wanted")
     for backup in (1, 2, 3):
         talk.receive(backup, 0, Forward(fillers))
         talk._act(backup, Submit(request))
     for filler in fillers[:10]:
+        allowed.append(filler)
         talk._act(0, Submit(filler))
         talk.wait(200)
     assert b"wanted" in talk.values(1)
