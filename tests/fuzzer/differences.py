@@ -165,6 +165,7 @@ PROGRESS: Final = "A progress request is also answered if the stream has no watc
 PASSWORDS: Final = "Passwords can be longer than 72 bytes"
 TIES: Final = "etcd's order of them is arbitrary"
 ENDED: Final = "A watch that a compaction cancels frees its id at once"
+OPEN_END: Final = "A watch without an end needs the permission for all its keys"
 QUOTES: Final = (
     *(one.quote for one in (*REFUSALS, *MASKS)),
     JOINED,
@@ -172,6 +173,7 @@ QUOTES: Final = (
     PASSWORDS,
     TIES,
     ENDED,
+    OPEN_END,
 )
 
 

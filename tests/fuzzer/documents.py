@@ -18,6 +18,7 @@ from client.members import Members, signer
 from dwcp.crdt import Document, Resolutions, Rules, show
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.frontier import candidate
+from dwcp.documents.resolvers import cel_resolver
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents import (
     MAX_EDITS,
@@ -83,6 +84,7 @@ class _Made:
 
 def run(report: Report, draw: Random, *, large: bool) -> None:
     """One round. Without `large`, it has a smaller wide operation for each kind of edit."""
+    cel_resolver("first", "1")  # loading the library is no part of an operation
     _Round(report, draw, large=large).run()
 
 

@@ -266,9 +266,12 @@ class _Round:
             return
         requests = [self.drawn(method) for _ in range(self.draw.choice((2, 6, 12)))]
         first = [one for one in requests if one.HasField("create_request")]
+        is_limited = self.user in self.ours.tokens
         for number, request in enumerate(first, 100):
             if request.create_request.start_revision > 0:  # see differences.ENDED
                 request.create_request.watch_id = number
+            if request.create_request.range_end == b"\0" and is_limited:  # see differences.OPEN_END
+                request.create_request.range_end = b"\xff\xff"
         streams = [_Stream(server, method, self.user) for server in (self.ours, self.theirs)]
         try:
             for batch in (first, (), [one for one in requests if one not in first]):

@@ -41,6 +41,7 @@ class Step:
     kind: str
     given: Any
     count: int = 1
+    was_exempt: bool = False
 
 
 def always() -> bool:
@@ -71,10 +72,10 @@ class Report:
         if self.findings[title] == 1:
             self.say(f"FOUND {title}\n{detail}\nreplay: {COMMAND} --replay {self.round}\n")
 
-    def took(self, step: Step, spent_s: float, *, exempt: bool = False, where: str = "") -> None:
+    def took(self, step: Step, spent_s: float, *, where: str = "") -> None:
         """Record the processor time of an operation. `where` is set if it was interrupted."""
         self.sent[step.kind] += 1
-        spent_s /= step.count
+        spent_s, exempt = spent_s / step.count, step.was_exempt
         if spent_s > self.slowest.get(exempt, (0.0, ""))[0]:
             self.slowest[exempt] = spent_s, f"{step.kind}, in round {self.round}"
         if where or (spent_s > self.limit_s and not exempt):
@@ -106,7 +107,8 @@ class Report:
         except Exception as error:
             self.raised(error, given)
             raise RoundOver from error
-        self.took(step, spent_s, exempt=spent_s > NOTABLE_S and exempt())
+        step.was_exempt = spent_s > NOTABLE_S and exempt()
+        self.took(step, spent_s)
 
     def raised(self, error: BaseException, given: Any) -> None:
         """Count an exception. Those of one type that come from the same function are the same."""

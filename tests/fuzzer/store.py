@@ -286,8 +286,10 @@ class _Round:
             self.admit(envelope)
         kind += " repeated" * (len(body.operations) > 4)
         is_large_delete = partial(self.has_deleted_many, self.store.revision)
-        with self.report.measure(kind, body, exempt=is_large_delete):
+        with self.report.measure(kind, body, exempt=is_large_delete) as step:
             results = self.apply(envelope)
+        if step.was_exempt:
+            self.save()  # otherwise the next put would add the deleted keys to the digest
         self.judge(body.operations, results)
         return results
 
