@@ -31,7 +31,10 @@ ADVICE: Final = {
     failures.LEASE_PROVIDED: "Send no lease with `ignore_lease`.",
     failures.TOO_MANY_OPERATIONS: "Split the transaction.",
     failures.DUPLICATE_KEY: "Change each key only once in a transaction.",
-    failures.PERMISSION_DENIED: "Check the client's rights in `spec.access`.",
+    failures.PERMISSION_DENIED: (
+        "Check the client's rights in `spec.access`, or the roles of the gateway's user. The "
+        "[leases](../concepts/store.md#leases) of others are refused, too."
+    ),
     failures.LEASE_NOT_FOUND: "The lease may have expired. Grant a new one.",
     failures.NO_SPACE: "Delete keys that you don't need, and compact the history.",
     failures.LEASE_EXISTS: "Use another ID, or 0 to let the cluster choose.",
@@ -39,7 +42,10 @@ ADVICE: Final = {
     failures.FUTURE_REVISION: "Use a revision that this cluster has returned.",
     failures.TTL_TOO_LARGE: "Use a shorter time to live.",
     failures.CORRUPT: "Find out who raised the CORRUPT alarm, then run `etcdctl alarm disarm`.",
-    failures.OVER_BUDGET: "See the [budget of an operation](../concepts/store.md#limits).",
+    failures.OVER_BUDGET: (
+        "Read in pages, or split the transaction. See the [budget](../concepts/store.md#limits)."
+    ),
+    failures.ANSWER_TOO_LARGE: "Read in pages, or leave out `prev_kv`. The limit is 8 MiB.",
     failures.INTERNAL: "Don't repeat it. See the [alert](../how-to/alerts.md#dwcpinternalerror).",
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
@@ -128,6 +134,11 @@ def errors_page() -> Iterator[str]:
     yield "## Python exceptions"
     yield "The client raises these exceptions from `dwcp.errors`."
     yield _table(("exception", "base class", "description"), _exceptions())
+    yield (
+        "An argument of the wrong type raises `TypeError`, and nothing is sent. An edit of a\n"
+        "document raises `dwcp.crdt.BadEdit` if it is invalid or\n"
+        "[too large](documents.md#limits), and `dwcp.crdt.BadValue` if a value is not JSON."
+    )
     yield "## Exit codes"
     yield (
         "`dwcp put`, `get`, `del`, `watch` and `lease` exit with these codes. Other\n"

@@ -6,6 +6,7 @@ import asyncio
 import json
 import signal
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
@@ -76,8 +77,8 @@ class Options:
     type=Address(),
     default="127.0.0.1:2379",
     show_default=True,
-    help="Where to listen. Anyone who can reach it has the client's permissions, unless --users or "
-    "--tls-client-authority is given.",
+    help="Where to listen. Anyone who can reach it has the client's permissions, unless you use "
+    "`etcdctl auth enable`, --users or --tls-client-authority.",
 )
 @click.option(
     "--advertise",
@@ -97,8 +98,8 @@ class Options:
 @click.option(
     "--users",
     type=EXISTING_FILE,
-    help="The user file, with lines from `dwcp gateway-user`. Without it, anyone who "
-    "reaches the gateway has its client's permissions.",
+    help="The user file, with lines from `dwcp gateway-user`. It replaces the users that are "
+    "stored in the cluster.",
 )
 @click.option(
     "--workers",
@@ -323,11 +324,16 @@ def disable_auth(data_dir: Path, timeout_s: float) -> None:
 
     Until you run `etcdctl auth enable`, anyone who reaches a gateway has its client's permissions.
     """
-    from dwcp.gateway.account_store import disable_authentication
+    from dwcp.gateway.account_store import READ_EVERY_S, disable_authentication
     from dwcp_cli.data import with_client
 
     with_client(data_dir, timeout_s, disable_authentication)
-    show({"enabled": False}, "Authentication is disabled.")
+    time.sleep(2 * READ_EVERY_S)  # until the gateways have noticed, they refuse the next steps
+    show(
+        {"enabled": False},
+        "Authentication is disabled: the gateways let everyone in. "
+        "Run `etcdctl user passwd root`, then `etcdctl auth enable`.",
+    )
 
 
 def _password() -> str:

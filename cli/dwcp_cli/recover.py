@@ -80,7 +80,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None, timeout_s: fl
                 index = volumes.take(genesis, draft).origin.index
             loss = (
                 f"quorum lost: the volumes of {', '.join(volumes.used)} prove entries up to "
-                f"{index}; whatever was acknowledged above it is lost"
+                f"{index}; any later writes are lost"
             )
             if lose_above is None:
                 again = f"To accept that, run it again with --lose-above {index}"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar, get_args
 
 import msgspec
@@ -174,10 +176,25 @@ def checked_value(value: object, decode: Callable[[bytes], _T]) -> _T:
     try:
         return decode(_encode(value))
     except (msgspec.DecodeError, OverflowError, UnicodeError, RecursionError) as error:
-        problem = f"invalid argument: {error.__context__ or error}"
+        text, _, path = str(error.__context__ or error).partition(" - at `$")
+        problem = f"invalid {_field_at(value, path)}: {text}"
         if ", got `" in str(error):  # msgspec has one class for wrong types and wrong values
             raise TypeError(problem) from None
         raise Refused(INVALID_ARGUMENT, problem) from None
+
+
+def _field_at(value: object, path: str) -> str:
+    """The name of the field at one of msgspec's paths, such as `[0][3]`."""
+    name = "argument"
+    with suppress(IndexError):
+        for index in map(int, re.findall(r"\d+", path)):
+            if isinstance(value, msgspec.Struct):
+                tag = ("type",) if value.__struct_config__.tag is not None else ()
+                field = (*tag, *value.__struct_fields__)[index]
+                name, value = f"{type(value).__name__}.{field}", getattr(value, field, None)
+            elif isinstance(value, list | tuple):
+                value = value[index]
+    return name
 
 
 def _check(operations: Sequence[Operation]) -> None:

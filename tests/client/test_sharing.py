@@ -19,6 +19,7 @@ from client.world import Faults, World
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.gateway.proto import rpc_pb2 as pb
+from dwcp.operation_queue import group_of
 from dwcp.outcomes import Answered, Unknown
 from dwcp.results import PutResult
 from dwcp.wire.modes import NetworkReport
@@ -194,3 +195,8 @@ async def test_large_answers_reach_all_callers_of_the_gateway() -> None:
         answers = await asyncio.gather(*(txn(pb.TxnRequest(success=[read])) for read in reads))
         assert [one.responses[0].response_range.kvs[0].key for one in answers] == keys
         assert [kv.key for kv in await asyncio.gather(*map(found.client.get, keys))] == keys
+
+
+def test_a_wrong_type_names_its_field() -> None:
+    with pytest.raises(TypeError, match=r"invalid PutRequest\.lease: Expected `int`, got `str`$"):
+        group_of(1, [TxnRequest(success=(PutRequest(b"k", lease="1"),))])  # type: ignore[arg-type]

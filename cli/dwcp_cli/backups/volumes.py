@@ -80,7 +80,10 @@ class Volumes:
                 f"the command again with {self.option} {stuck_index - 1}"
             )
         if best is None:
-            raise BackupError(f"{self.path} contains no usable volume of this cluster")
+            raise BackupError(
+                f"{self.path} contains no usable volume of this cluster. A local cluster's "
+                "volumes are in the folder `members` of its directory"
+            )
         if self.until not in (None, best.origin.index):
             raise BackupError(
                 f"the volumes prove entries only up to {best.origin.index}: add other members' "
@@ -104,7 +107,10 @@ class Volumes:
         for part in log:
             self._use(replay, part)
         if self.until is not None and replay.index > self.until:
-            raise BackupError(f"its oldest state already contains entry {replay.index}")
+            raise BackupError(
+                f"it has a checkpoint at entry {replay.index}, and cannot go back further: use "
+                f"{self.option} {replay.index} or higher"
+            )
         return replay.finish()
 
     def _use(self, replay: Replay, part: BackupPart) -> None:

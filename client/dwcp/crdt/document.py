@@ -406,7 +406,7 @@ class Document:
             decode_operation(msgspec.msgpack.encode(operation))
             decode_metered(operation.body)
         except (msgspec.DecodeError, OverBudget) as error:
-            raise BadEdit(f"too much for one operation: use several ({error})") from None
+            raise BadEdit(f"the edit is too large: use several smaller ones ({error})") from None
 
     # collecting and keeping
 

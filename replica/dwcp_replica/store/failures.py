@@ -32,15 +32,11 @@ INTERNAL: Final = Failure(
 KEY_TOO_LONG: Final = Failure(3, f"a key has at most {MAX_KEY_BYTES} bytes: use a shorter one")
 ACCOUNTS_TOO_LARGE: Final = Failure(8, "users and roles would take more than 1 MiB")
 ACCOUNTS_CHANGED: Final = Failure(ABORTED, "users or roles were changed at the same time")
-
-
-def too_large(answer_bytes_max: int) -> Failure:
-    """The answer would be too large. Nothing was changed."""
-    return Failure(
-        8,
-        f"the answer is larger than {answer_bytes_max} bytes: use limit, keys_only or a "
-        "narrower range",
-    )
+ANSWER_TOO_LARGE: Final = Failure(
+    8,
+    "the answer is larger than the limit: use limit, keys_only or a narrower range, or split the "
+    "transaction",
+)
 
 
 def too_many_leases(owned: int) -> Failure:

@@ -243,7 +243,7 @@ class KeyStore:
             size_bytes = len(encode(result))
             self.meter.charge(size_bytes // _SETTINGS_BYTES_PER_UNIT)
             if size_bytes > answer_bytes_max:
-                return failures.too_large(answer_bytes_max), 0
+                return failures.ANSWER_TOO_LARGE, 0
         elif type(result) is LeaseTimeToLiveResponse:
             size_bytes = sum(map(len, result.keys))
         elif type(result) is LeaseLeasesResponse:

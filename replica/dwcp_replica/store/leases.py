@@ -142,7 +142,7 @@ class Leases:
             return LeaseTimeToLiveResponse(request.id)
         keys = self.attached(request.id) if request.keys else ()
         if sum(map(len, keys)) > answer_bytes_max:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
         left_s = -(-left_ms[self._needed - 1] // 1000)
@@ -151,7 +151,7 @@ class Leases:
     def list(self, answer_bytes_max: int) -> LeaseLeasesResponse | Failure:
         """List the ids of all leases, in the order in which they are expected to end."""
         if self._keys.head.leases * ID_OVERHEAD_BYTES > answer_bytes_max:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         found = (
             (key, _decode_lease(data)) for key, data in self._records.scan(LEASE, after(LEASE))
         )

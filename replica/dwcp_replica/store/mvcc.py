@@ -202,7 +202,7 @@ class Mvcc:
         previous = None if live is None else live.now
         prev_kv = shown(request.key, previous) if request.prev_kv and previous else None
         if prev_kv is not None and stored_bytes(prev_kv) > answer_bytes_max:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         value, lease = request.value, request.lease
         if previous is not None:
             value = previous.value if request.ignore_value else value
@@ -249,7 +249,7 @@ class Mvcc:
             return self._get(request, answer_bytes_max)
         kvs, count = self._fetch(request)
         if kvs is None:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         if request.count_only:
             return RangeResponse(count=count)
         kvs = _sorted(kvs, request)
@@ -259,7 +259,7 @@ class Mvcc:
         if request.keys_only:
             kvs = [structs.replace(kv, value=b"") for kv in kvs]
         if sum(map(stored_bytes, kvs)) > answer_bytes_max:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         return RangeResponse(kvs=tuple(kvs), more=more, count=count)
 
     def delete_range(
@@ -275,7 +275,7 @@ class Mvcc:
                 gone.append((key[1:], live))
                 size_bytes += _version_bytes(key[1:], live.now.value)
                 if request.prev_kv and size_bytes > answer_bytes_max:
-                    return failures.too_large(answer_bytes_max)
+                    return failures.ANSWER_TOO_LARGE
             for key, live in gone:
                 self._delete(key, live)
         prev_kvs = tuple(shown(key, live.now) for key, live in gone) if request.prev_kv else ()
@@ -521,7 +521,7 @@ class Mvcc:
         if request.keys_only:
             kv = structs.replace(kv, value=b"")
         if stored_bytes(kv) > answer_bytes_max:
-            return failures.too_large(answer_bytes_max)
+            return failures.ANSWER_TOO_LARGE
         return RangeResponse((kv,), count=1)
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:

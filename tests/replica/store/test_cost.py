@@ -163,7 +163,7 @@ def test_a_read_never_holds_its_whole_range_in_memory(
         tracemalloc.stop()
     assert peak_bytes < 1_000_000
     if keys is None:
-        assert result == failures.too_large(100_000)
+        assert result == failures.ANSWER_TOO_LARGE
     else:
         assert isinstance(result, RangeResponse)
         assert ([int(kv.key) for kv in result.kvs], result.count) == (keys, 399)
