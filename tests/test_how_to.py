@@ -78,6 +78,8 @@ def test_gateway(here: Path, peer: Peer) -> None:
         page.run("etcdctl user add root", "etcdctl user add ann", typed="secret\nsecret\n")
         page.run("etcdctl role add", "etcdctl role grant", "etcdctl user grant", "etcdctl auth")
         assert "OK" in page.run("etcdctl --user", typed="secret\n")
+        page.run("dwcp disable-auth", "etcdctl user passwd", "etcdctl auth", typed="new\nnew\n")
+        assert "Status: true" in page.sh("etcdctl --user root:new auth status")
 
         with_gateway(page)
         stop(page.serve("dwcp gateway --listen", ready="on http://"))
@@ -87,6 +89,19 @@ def test_gateway(here: Path, peer: Peer) -> None:
         page.run("dwcp gateway-user ann", "dwcp gateway-user ci", "echo")
         page.serve("dwcp gateway --users", ready="on http://")
         assert page.sh("etcdctl --user ann:other get web/a").split() == ["web/a", "b"]
+
+
+def test_keys_are_copied_to_a_second_cluster(here: Path) -> None:
+    manifest = here / "cluster.yaml"
+    manifest.write_text(manifest.read_text().replace("replicas: 4", "replicas: 1\n  trust: Crash"))
+    with Page("how-to/operations.md", here) as page:
+        with_gateway(page)
+        page.own["--gateway 2381"] = f"--gateway {free_port()}"
+        up(page)
+        page.sh("dwcp put a 1")
+        page.callback(page.sh, "dwcp down --data new")
+        page.run("dwcp up -f", "dwcp migrate")
+        assert page.sh("dwcp get a --data new").split() == ["a", "1"]
 
 
 @pytest.mark.programs
