@@ -134,6 +134,7 @@ def taken_or_not(decode: Callable[[bytes], Any], judge: Callable[[Any], str]) ->
 
 def client_side(path: Path) -> list[Target]:
     replica = running(path)
+    replica.documents._loop.close()  # no target reaches the documents, and nobody stops the replica
     bodies = [
         encode(EnvelopeBody(1, 1, 0, (PutRequest(b"key", b"value"),))),
         encode(EnvelopeBody(7, 3, 2, (RangeRequest(b"a", b"b"), DeleteRangeRequest(b"c")))),
