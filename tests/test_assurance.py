@@ -14,6 +14,7 @@ from dwcp_replica.sim.page import between
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = (ROOT / "docs" / "design" / "assurance.md").read_text()
+SECURITY = (ROOT / "docs" / "concepts" / "security.md").read_text()
 NAMED = re.compile(r"`(tests/[\w/]+\.py)::(test_\w+)`")
 ABSENT = "not there yet"
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -33,7 +34,7 @@ def defined_in(path: str) -> frozenset[str]:
 
 
 def named() -> Iterator[tuple[str, str]]:
-    for match in NAMED.finditer(PAGE):
+    for match in NAMED.finditer(PAGE + SECURITY):
         yield match[1], match[2]
 
 
@@ -43,7 +44,7 @@ def test_every_test_that_is_named_exists() -> None:
         for path, test in named()
         if not (ROOT / path).is_file() or test not in defined_in(path)
     ]
-    assert not missing, f"docs/design/assurance.md names tests that are not there: {missing}"
+    assert not missing, f"assurance.md or security.md names tests that are not there: {missing}"
 
 
 @pytest.mark.parametrize("table", ["promises", "flaws"])
@@ -53,6 +54,12 @@ def test_every_row_names_a_test_or_says_what_is_absent(table: str) -> None:
         assert NAMED.search(cells[-1]) or ABSENT in cells[-1], cells
     absent = [cells[0] for cells in found if ABSENT in cells[-1]]
     print(f"{table}: {len(found)} rows, {len(absent)} say what is not there yet: {absent}")
+
+
+def test_every_row_of_the_security_model_names_a_test() -> None:
+    found = [line for line in SECURITY.splitlines() if line.startswith("| ")]
+    assert found
+    assert [row for row in found if not (NAMED.search(row) or row.endswith("| test |"))] == []
 
 
 def test_no_flaw_is_left_out() -> None:

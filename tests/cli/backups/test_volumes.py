@@ -76,3 +76,10 @@ def test_damaged_volumes_do_not_hide_a_good_one(
     said = capsys.readouterr().err
     assert f"{first} is not used" in said
     assert f"{third} is not used" in said
+
+
+def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Path) -> None:
+    """The security model warns of this. Change the page if it is no longer true."""
+    take(*stopped, tmp_path / "backup")
+    (log,) = volumes_in(stopped[0])[0].glob("wal/*.seg")
+    assert all(b"k24" in file.read_bytes() for file in (log, tmp_path / "backup"))
