@@ -16,11 +16,17 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from dwcp.errors import INVALID_ARGUMENT
+from dwcp.gateway.proto.rpc_pb2 import TxnRequest
+from dwcp.wire.operations import MAX_TXN_OPERATIONS
 
 Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)
-ITEMS_MAX: Final = 20_000
-"""The fields and list items of one request. Each takes about 10 µs to convert."""
+ITEMS_MAX: Final = 6000
+"""The fields and list items of one request. Each takes about 10 µs to convert.
+
+That is enough for the largest transaction without nested ones, even if it names every field.
+"""
+TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
 _OUTSIDE: Final = re.compile(rb'[{}"]')
 _BETWEEN: Final = re.compile(rb"\S")
 _INSIDE: Final = re.compile(rb'["\\]')
@@ -86,15 +92,13 @@ class ObjectSplitter:
 
 def message_of(kind: type[_Message], found: Json) -> _Message:
     """The message that the JSON describes. Raises BadMessageError."""
+    if kind is TxnRequest:
+        lists = (found.get(name) for name in ("compare", "success", "failure"))
+        if any(isinstance(one, list) and len(one) > MAX_TXN_OPERATIONS for one in lists):
+            raise BadMessageError(TOO_MANY_OPERATIONS)
     try:
         return json_format.ParseDict(found, kind(), ignore_unknown_fields=True)
-    except (
-        json_format.ParseError,
-        ValueError,
-        TypeError,
-        ArithmeticError,
-        RecursionError,
-    ) as error:
+    except _UNFIT as error:
         raise BadMessageError(f"the body is not a valid {kind.__name__}: {error}") from None
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
-from dwcp.gateway.json_mapping import ITEMS_MAX, BadMessageError
+from dwcp.gateway.json_mapping import TOO_MANY_OPERATIONS, BadMessageError
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.proto.kv_pb2 import Event
 from dwcp.gateway.proto.kv_pb2 import KeyValue as KeyValueMessage
 from dwcp.outcomes import writes
 from dwcp.wire.operations import (
+    MAX_TXN_OPERATIONS,
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -34,6 +35,8 @@ _SORT_TARGETS: Final[tuple[_SortTarget, ...]] = get_args(_SortTarget)
 _RESULTS: Final[tuple[_Result, ...]] = get_args(_Result)
 _TARGETS: Final[tuple[_Target, ...]] = get_args(_Target)
 _T = TypeVar("_T")
+ITEMS_MAX: Final = 20_000
+"""The comparisons and operations of one transaction, including nested ones."""
 
 
 def named(names: tuple[_T, ...], number: int, where: str) -> _T:
@@ -87,8 +90,8 @@ def txn_of(m: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     compare, success, failure = m.compare, m.success, m.failure
     left = left or [ITEMS_MAX]
     left[0] -= len(compare) + len(success) + len(failure)
-    if left[0] < 0:
-        raise BadMessageError("etcdserver: too many operations in txn request")
+    if left[0] < 0 or max(len(compare), len(success), len(failure)) > MAX_TXN_OPERATIONS:
+        raise BadMessageError(TOO_MANY_OPERATIONS)
     # slices are lists, which are faster to iterate over than protobuf's containers
     return TxnRequest(
         tuple(map(_compare, compare[:])),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import json
 import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -21,6 +22,9 @@ from client.gateway.test_http2 import ASKED, PUT, RANGE, Raw, raw
 from dwcp import listener
 from dwcp.gateway import health, http2
 from dwcp.gateway.http2 import frame
+from dwcp.gateway.json_mapping import BadMessageError, decode_json, message_of
+from dwcp.gateway.messages import txn_of
+from dwcp.gateway.proto import rpc_pb2 as pb
 from replica.wait import in_loop, until
 
 WATCH, AUTHENTICATE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Auth/Authenticate"
@@ -106,6 +110,24 @@ async def test_requests_with_very_many_items_are_refused_before_they_are_convert
             assert "send several requests" in (await answer.json())["message"]
         with pytest.raises(grpc.aio.AioRpcError, match="too many operations"):
             await channel.unary_unary("/etcdserverpb.KV/Txn")(b"\x0a\x00" * 1_000_000)
+
+
+def test_a_transaction_over_etcds_limit_is_refused_before_it_is_converted() -> None:
+    """Converting these items would fail in another way."""
+    with pytest.raises(BadMessageError, match="too many operations"):
+        message_of(pb.TxnRequest, {"compare": [0] * 129})
+    with pytest.raises(BadMessageError, match="too many operations"):
+        txn_of(pb.TxnRequest(failure=[pb.RequestOp()] * 129))
+    nested = {"success": [{"request_txn": {"compare": [{"key": "aw=="}] * 60}}] * 60}
+    with pytest.raises(BadMessageError, match="send several requests"):
+        decode_json(json.dumps(nested).encode())
+
+
+def test_the_largest_flat_transaction_fits_into_a_json_request() -> None:
+    compare = dict.fromkeys(("result", "target", "key", "value", "range_end"))
+    read = {"request_range": dict.fromkeys(pb.RangeRequest.DESCRIPTOR.fields_by_name)}
+    body = {"compare": [compare] * 128, "success": [read] * 128, "failure": [read] * 128}
+    assert len(message_of(pb.TxnRequest, decode_json(json.dumps(body).encode())).failure) == 128
 
 
 @in_loop
