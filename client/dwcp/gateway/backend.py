@@ -16,6 +16,7 @@ from dwcp.gateway.logins import Logins
 from dwcp.gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp.gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
 from dwcp.gateway.rights import Rights, WatchRights
+from dwcp.gateway.watch_quota import WatchQuota
 from dwcp.outcomes import Answered
 from dwcp.results import Header
 from dwcp.watch import News, Watch
@@ -66,6 +67,7 @@ class Backend:
         self.accounts: AccountStore | None = None
         """Users that were created through etcd's API, or None if a file defines the users."""
         self.rights = Rights()
+        self.watch_quota = WatchQuota()
         self._shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1

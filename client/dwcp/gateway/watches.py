@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, Literal
@@ -20,6 +20,7 @@ from dwcp.gateway.messages import event_messages
 from dwcp.gateway.proto import rpc_pb2 as pb
 from dwcp.gateway.tokens import NO_NAME
 from dwcp.watch import News, Watch
+from dwcp.watch_core import size_bytes_of
 from dwcp.wire.operations import StatusRequest, StatusResponse
 
 RESPONSES_WAITING_MAX: Final = 64
@@ -40,9 +41,10 @@ NO_WATCH: Final = -1
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+TOO_MANY: Final = "too many watches on this gateway: cancel some, or watch a common prefix"
 _CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthenticated"}
 _FILTERS: Final[tuple[Literal["NOPUT", "NODELETE"], ...]] = ("NOPUT", "NODELETE")
-_Queued = pb.WatchResponse | Sequence[pb.WatchResponse] | Exception
+_Queued = pb.WatchResponse | Iterable[pb.WatchResponse] | Exception
 
 
 async def watch(
@@ -73,7 +75,10 @@ class _Entry:
     def __init__(self, number: int, watch: Watch, request: pb.WatchCreateRequest) -> None:
         self.number = number
         self.watch = watch
-        self.request = request
+        # the request is not kept, because it may contain megabytes of filters
+        self.start_revision = request.start_revision
+        self.wants_progress = request.progress_notify
+        self.wants_fragments = request.fragment
         self.revision = watch.revision
         self.heard = 0
         self.task: asyncio.Task[None] | None = None
@@ -84,6 +89,9 @@ class _Stream:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._caller = backend.rights.user() or backend.rights.caller.address
+        self._evicted: list[int] = []
+        """The watches that have ended for lack of room, until the caller is told."""
         self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
         self._open: list[pb.WatchResponse] | None = None
         """The last item of the queue, while small responses may be added to it."""
@@ -98,7 +106,7 @@ class _Stream:
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
 
-    async def next(self) -> Sequence[pb.WatchResponse]:
+    async def next(self) -> Iterable[pb.WatchResponse]:
         """The next responses. Raises the error that ended the stream."""
         found = await self._responses.get()
         if found is self._open:
@@ -182,11 +190,35 @@ class _Stream:
         await self._put(pb.WatchResponse(header=header, watch_id=number, created=True))
         if self._closing:
             return None
+        entry = _Entry(number, watch, request)
+        evict, quota = partial(self._evict, entry), self._backend.watch_quota
+        if not quota.add(self._caller, evict, len(request.key) + len(request.range_end)):
+            return await self._put(self._no_room(number))
         watch.begin(revision, compacted)
-        entry = self._watches[number] = _Entry(number, watch, request)
+        self._watches[number] = entry
         entry.task = self.start(self._deliver(entry))
+        entry.task.add_done_callback(lambda _: quota.remove(self._caller, evict))
         watch.shortcut = partial(self._deliver_now, entry)
         return None
+
+    def _evict(self, entry: _Entry) -> None:
+        """End a watch to make room for another caller's, even if its own caller reads nothing."""
+        if entry.task is None or self._closing:
+            return
+        asyncio.get_running_loop().call_soon(entry.task.cancel)  # not before it starts, see close
+        self._evicted.append(entry.number)
+        if len(self._evicted) == 1:
+            self.start(self._report_evicted())
+        entry.watch.shortcut = None
+
+    async def _report_evicted(self) -> None:
+        while self._evicted:
+            await asyncio.sleep(0)  # the watch must have ended
+            await self._put(self._no_room(self._evicted[0]))
+            del self._evicted[0]
+
+    def _no_room(self, number: int) -> pb.WatchResponse:
+        return self._ended(number, errors.Refused(errors.RESOURCE_EXHAUSTED, TOO_MANY))
 
     async def _read_history(self) -> tuple[int, int]:
         if self._history is None:
@@ -226,8 +258,8 @@ class _Stream:
         """Queue a watch's events until it ends."""
         try:
             async for news in entry.watch:
-                if responses := self._prepare(entry, news):
-                    await self._put(responses)
+                if self._is_wanted(entry, news):
+                    await self._put(self._later(entry, news))
                 self._advance(entry, news)
         except errors.Refused as refused:
             await self._put(self._ended(entry.number, refused))
@@ -237,32 +269,42 @@ class _Stream:
             await entry.watch.__aexit__(None, None, None)
 
     def _deliver_now(self, entry: _Entry, news: News) -> bool:
-        """Queue news if there is room. Waking a task for each watch would cost twice as much."""
+        """Queue small news if there is room. Waking a task for each watch costs twice as much."""
         if self._putting or (self._open is None and self._responses.full()):
             return False
-        if responses := self._prepare(entry, news):
+        if sum(map(size_bytes_of, news.events)) > ITEM_BYTES:
+            return False
+        if self._is_wanted(entry, news):
+            responses = self._responses_of(entry, news)
             if self._open is None:
                 self._open = []
                 self._open_bytes = 0
                 self._responses.put_nowait(self._open)
             self._open += responses
             self._open_bytes += responses[0].ByteSize() + OBJECT_BYTES
-            if self._open_bytes >= ITEM_BYTES or len(responses) > 1:
+            if self._open_bytes >= ITEM_BYTES:
                 self._open = None
         self._advance(entry, news)
         return True
 
-    def _prepare(self, entry: _Entry, news: News) -> Sequence[pb.WatchResponse]:
-        """A response or its fragments. Queue them as one item: clients expect nothing between."""
+    def _is_wanted(self, entry: _Entry, news: News) -> bool:
+        """True if the caller gets a response for this news. It then counts as sent."""
         # until a watch begins, its progress is a revision that may not exist yet
         if news.revision > self._backend.newest:
-            if news.revision < entry.request.start_revision:
-                return ()
+            if news.revision < entry.start_revision:
+                return False
             self._backend.newest = news.revision
-        if not (news.events or entry.request.progress_notify):
-            return ()
+        if not (news.events or entry.wants_progress):
+            return False
         self._sent_revision = max(self._sent_revision, news.revision)
-        return self._responses_of(entry, news)
+        return True
+
+    def _later(self, entry: _Entry, news: News) -> Iterator[pb.WatchResponse]:
+        """A response or its fragments, as one item of the queue: clients expect nothing between.
+
+        They are built only when they are sent. All watches share the news, but not the responses.
+        """
+        yield from self._responses_of(entry, news)
 
     def _advance(self, entry: _Entry, news: News) -> None:
         entry.revision = news.revision
@@ -278,7 +320,7 @@ class _Stream:
         whole = pb.WatchResponse()
         whole.CopyFrom(backend.last_news[1])
         whole.watch_id = entry.number
-        if not entry.request.fragment or whole.ByteSize() <= FRAGMENT_BYTES:
+        if not entry.wants_fragments or whole.ByteSize() <= FRAGMENT_BYTES:
             return [whole]
         header, events = whole.header, list(whole.events)
         each = math.ceil(len(events) / math.ceil(whole.ByteSize() / FRAGMENT_BYTES))

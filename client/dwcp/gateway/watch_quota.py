@@ -1,0 +1,50 @@
+"""Limits the memory of a gateway's watches, and shares it fairly among the callers.
+
+One caller may use all of it while nobody else needs it. When it is used up, the caller that holds
+the most loses its newest watch. So no caller can keep another one from getting an equal share.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+QUOTA_BYTES: Final = 192 * 1024 * 1024
+WATCH_BYTES: Final = 6 * 1024
+"""About the memory of a watch and its task, without its keys."""
+
+Evict = Callable[[], None]
+"""Ends a watch. It also identifies that watch."""
+
+
+class WatchQuota:
+    """The watches of each caller, the oldest first."""
+
+    def __init__(self) -> None:
+        self._watches: dict[str, dict[Evict, int]] = {}
+        self._held_bytes: Counter[str] = Counter()
+        self._total_bytes = 0
+
+    def add(self, caller: str, evict: Evict, key_bytes: int) -> bool:
+        """Count a new watch, and end others to make room. False if the caller has its share."""
+        size_bytes, held = WATCH_BYTES + 2 * key_bytes, self._held_bytes
+        while self._total_bytes + size_bytes > QUOTA_BYTES:
+            largest = max(held, key=held.__getitem__, default=caller)
+            if held[largest] <= held[caller] + size_bytes:
+                return False
+            newest = next(reversed(self._watches[largest]))
+            self.remove(largest, newest)
+            newest()
+        self._watches.setdefault(caller, {})[evict] = size_bytes
+        held[caller] += size_bytes
+        self._total_bytes += size_bytes
+        return True
+
+    def remove(self, caller: str, evict: Evict) -> None:
+        """Stop counting a watch, if it still counts."""
+        if size_bytes := self._watches.get(caller, {}).pop(evict, 0):
+            self._held_bytes[caller] -= size_bytes
+            self._total_bytes -= size_bytes
+            if not self._watches[caller]:
+                del self._watches[caller], self._held_bytes[caller]
