@@ -8,7 +8,7 @@ from dwcp.wire.documents import Receipt
 from dwcp.wire.gossip import CLAIMS_MAX, Claim, Receipts, decode_frame
 from dwcp_replica.gossip import Gossip
 from dwcp_replica.gossip.core import CLIENTS
-from dwcp_replica.node.receipt_waiters import ReceiptWaiters
+from dwcp_replica.node.receipt_waiters import WAITING_MAX, ReceiptWaiters
 
 CLIENT = CLIENTS + 1
 FIRST, SECOND = b"1" * 32, b"2" * 32
@@ -79,3 +79,21 @@ def test_of_a_clients_wishes_the_newest_count() -> None:
         here.claims.claim(CLIENT, Claim("notes", tuple(part), others=True))
     here.claims.hand_over(1, [receipt(names[0], 1), receipt(names[-1], 1)])
     assert here.sent == [(CLIENT, receipt(names[-1], 1))]
+
+
+def test_no_client_takes_all_places_for_waiting_claims() -> None:
+    here = Member()
+    names = [number.to_bytes(32, "big") for number in range(WAITING_MAX)]
+    for link in (CLIENT, CLIENT + 1):
+        here.claims.claim(link, Claim("notes", tuple(names)))
+    here.claims.claim(CLIENT + 2, Claim("notes", (FIRST,)))
+    here.held = {FIRST, names[-1]}
+    here.claims.saved(FIRST)
+    assert here.sent == [(CLIENT + 2, receipt(FIRST, 0))]
+    here.claims.saved(names[-1])
+    assert [link for link, _ in here.sent[1:]] == [CLIENT], "each connection's claim takes a place"
+    here.claims.leave(CLIENT)
+    here.claims.claim(CLIENT + 1, Claim("notes", tuple(names[:-1])))
+    here.held.add(names[-2])
+    here.claims.saved(names[-2])
+    assert here.sent[2:] == [(CLIENT + 1, receipt(names[-2], 0))], "the places are free again"

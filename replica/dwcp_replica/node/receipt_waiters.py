@@ -18,6 +18,8 @@ from dwcp.wire.gossip import CLAIMS_MAX, Claim, Receipts
 from dwcp_replica.gossip import Gossip
 
 WAITING_MAX: Final = 65_536
+WAITING_RESERVED: Final = 64
+"""Each connection may wait for this many receipts, even if others have filled WAITING_MAX."""
 
 
 class ReceiptWaiters:
@@ -35,15 +37,20 @@ class ReceiptWaiters:
     ) -> None:
         self._gossip, self._make, self._send = gossip, make, send
         self._waiting: dict[bytes, dict[Link, str]] = {}
+        self._claimed: dict[Link, set[bytes]] = {}
+        self._count = 0
         self._passed_on: dict[Link, dict[bytes, set[Link]]] = {}
 
     def claim(self, link: Link, claim: Claim) -> None:
         """A client wants receipts, now or as soon as there can be any."""
+        own = self._claimed.setdefault(link, set())
         for operation in claim.operations:
             receipt = self._make(claim.document, operation)
             if receipt is not None:
                 self._send(link, receipt)
-            elif operation in self._waiting or len(self._waiting) < WAITING_MAX:
+            elif self._count < WAITING_MAX or len(own) < WAITING_RESERVED:
+                self._count += operation not in own
+                own.add(operation)
                 self._waiting.setdefault(operation, {})[link] = claim.document
         if claim.others:
             self._pass_on(link, claim)
@@ -77,19 +84,27 @@ class ReceiptWaiters:
 
     def saved(self, operation: bytes) -> None:
         """An operation is durable now: tell those who wait."""
-        for link, document in self._waiting.pop(operation, {}).items():
+        for link, document in self._forget(operation).items():
             receipt = self._make(document, operation)
             if receipt is not None:
                 self._send(link, receipt)
 
     def stranded(self, operation: bytes) -> None:
         """An operation was dropped, so it gets no receipt."""
-        self._waiting.pop(operation, None)
+        self._forget(operation)
+
+    def _forget(self, operation: bytes) -> dict[Link, str]:
+        links = self._waiting.pop(operation, {})
+        self._count -= len(links)
+        for link in links:
+            self._claimed[link].remove(operation)
+        return links
 
     def leave(self, link: Link) -> None:
         """A client has gone."""
         self._passed_on.pop(link, None)
-        for operation in [name for name, links in self._waiting.items() if link in links]:
+        for operation in self._claimed.pop(link, ()):
+            self._count -= 1
             del self._waiting[operation][link]
             if not self._waiting[operation]:
                 del self._waiting[operation]
