@@ -68,8 +68,16 @@ _SETTINGS_READS: Final = (
     StrategiesGetRequest,
     FrontierGetRequest,
 )
-_DESPITE_CORRUPT: Final = (AlarmRequest, StatusRequest, AccessGetRequest, AccountsGetRequest)
-"""A gateway checks the caller's rights before it clears the alarm."""
+_DESPITE_CORRUPT: Final = (
+    AlarmRequest,
+    StatusRequest,
+    AccessGetRequest,
+    AccountsGetRequest,
+    LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest,
+)
+"""A gateway checks the caller's rights before it clears the alarm. Leases go on expiring, so their
+holders must be able to renew them."""
 _SETTINGS_BYTES_PER_UNIT: Final = 64
 """Decoding and encoding this many bytes of settings is one unit of work."""
 

@@ -9,6 +9,7 @@ from dwcp.wire.leases import LeaseVote, LeaseVoted
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
+    AlarmRequest,
     Failure,
     Grant,
     KeyOperation,
@@ -182,3 +183,12 @@ def test_the_lease_of_a_removed_client_goes_to_those_who_may_write_its_keys() ->
     store.execute(AccessSetRequest(A, None), 1000)
     store.access.clients = frozenset((B, GATEWAY))
     assert [code(store, key, LeaseKeepAliveRequest(7)) for key in (A, B, GATEWAY)] == [7, 7, 0]
+
+
+def test_a_lease_can_be_kept_while_the_corrupt_alarm_stands() -> None:
+    log = Leased()
+    log.client(AlarmRequest("ACTIVATE", "CORRUPT"))
+    log.client(LeaseKeepAliveRequest(7))
+    for member in range(4):
+        log.vote(member, 1)
+    assert log.left_s > 0
