@@ -11,12 +11,15 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.errors import INVALID_ARGUMENT, Busy, Refused, TooLarge
+from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import (
     MEMBER_KINDS,
     CloseSession,
     Deferred,
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
     OpenSession,
     Operation,
     PutRequest,
@@ -31,6 +34,7 @@ ENVELOPE_OVERHEAD_BYTES: Final = 256
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
 _PLAIN: Final = (PutRequest, RangeRequest)
+_CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest)
 _KINDS: Final = frozenset(get_args(Operation))
 _T = TypeVar("_T")
 _decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
@@ -102,6 +106,7 @@ class OperationQueue:
         """The waiting groups by ticket, oldest first. Only this class changes them."""
         self._operations = 0
         self._bytes = 0
+        self._has_backlog = False
 
     def add(self, group: Group) -> None:
         """Append a group. Raises Busy when the queue is full."""
@@ -118,6 +123,7 @@ class OperationQueue:
     def put_back(self, groups: Sequence[Group]) -> None:
         """Return groups to the front, even if the queue is full: they were accepted before."""
         self.groups = {group.ticket: group for group in groups} | self.groups
+        self._has_backlog = True
         self._operations += sum(len(group.operations) for group in groups)
         self._bytes += sum(group.size_bytes for group in groups)
 
@@ -130,7 +136,18 @@ class OperationQueue:
         return group is not None and not group.done
 
     def fold(self) -> tuple[Group, ...]:
-        """Take the groups of the next envelope: at least one, unless none waits."""
+        """Take the groups of the next envelope: at least one, unless none waits.
+
+        Replicas defer whatever follows a few expensive operations. So while there is a backlog,
+        cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
+        """
+        taken = self._take_oldest()
+        if not self._has_backlog:
+            return taken
+        self._has_backlog = bool(self.groups)
+        return tuple(sorted(taken, key=_may_be_expensive))
+
+    def _take_oldest(self) -> tuple[Group, ...]:
         operations_max = self._limits.envelope_operations_max
         bytes_max = self._limits.envelope_bytes_max
         if self._operations <= operations_max and self._bytes <= bytes_max:
@@ -153,6 +170,13 @@ class OperationQueue:
         self.groups.clear()
         self._operations = self._bytes = 0
         return taken
+
+
+def _may_be_expensive(group: Group) -> bool:
+    return not all(
+        not one.prev_kv if type(one) is PutRequest else type(one) in _CHEAP
+        for one in group.operations
+    )
 
 
 def group_of(ticket: int, operations: Sequence[Operation]) -> Group:

@@ -26,6 +26,7 @@ from dwcp.wire.modes import NetworkReport
 from dwcp.wire.operations import (
     Compare,
     Deferred,
+    LeaseKeepAliveRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -77,6 +78,20 @@ def test_deferred_operations_go_first_unless_their_caller_has_left() -> None:
     answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
     ((_, again),) = world.poll()
     assert body_of(again).operations == (put(2), put(3))
+
+
+def test_puts_and_renewals_do_not_wait_for_a_backlog_of_large_reads() -> None:
+    world = opened()
+    reads = [TxnRequest(success=(RangeRequest(b"%d" % n),)) for n in range(3)]
+    for read in reads:
+        world.submit(read)
+    ((_, envelope),) = world.poll()
+    large, renewal = PutRequest(b"k", prev_kv=True), LeaseKeepAliveRequest(7)
+    for operation in (large, renewal, PUT):
+        world.submit(operation)
+    answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
+    ((_, again),) = world.poll()
+    assert body_of(again).operations == (renewal, PUT, *reads[1:], large)
 
 
 def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> None:
