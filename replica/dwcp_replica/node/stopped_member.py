@@ -25,6 +25,15 @@ from dwcp_replica.store.machine import StateMachine
 _NOT_NEEDED = shutil.ignore_patterns("archive", "documents.db*", "lost+found", "*.tmp")
 
 
+def _left_out(folder: str, names: list[str]) -> set[str]:
+    """Also refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
+    left_out = _NOT_NEEDED(folder, names)
+    for path in (Path(folder, name) for name in names if name not in left_out):
+        if path.is_symlink() or not (path.is_file() or path.is_dir()):
+            raise ForeignDirectory(f"{path.name} is not a regular file")
+    return left_out
+
+
 def volumes_in(path: Path) -> list[Path]:
     """Return `path` if it is a member's volume, and otherwise the volumes directly below it."""
     if (path / MEMBER).exists():
@@ -42,7 +51,7 @@ def backup_of(
     """
     with ExitStack() as stack:
         copy = Path(stack.enter_context(TemporaryDirectory())) / volume.name
-        shutil.copytree(volume, copy, ignore=_NOT_NEEDED, copy_function=shutil.copyfile)
+        shutil.copytree(volume, copy, ignore=_left_out, copy_function=shutil.copyfile)
         member = msgspec.json.decode((copy / MEMBER).read_bytes(), type=MemberFile)
         directory = DataDirectory.open(copy, name=member.name, cluster=genesis.cluster)
         signed = stack.enter_context(closing(directory)).genesis

@@ -83,3 +83,13 @@ def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Pat
     take(*stopped, tmp_path / "backup")
     (log,) = volumes_in(stopped[0])[0].glob("wal/*.seg")
     assert all(b"k24" in file.read_bytes() for file in (log, tmp_path / "backup"))
+
+
+def test_a_volume_cannot_make_the_command_copy_other_files(
+    stopped: Stopped, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    first = volumes_in(folder)[0]
+    (first / "wal" / "bait").symlink_to("/dev/null")  # /dev/zero would fill the disk
+    assert take(folder, stopped[1], tmp_path / "backup").revision == PUTS + 1
+    assert f"{first} is not used: bait is not a regular file" in capsys.readouterr().err
