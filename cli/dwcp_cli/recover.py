@@ -80,7 +80,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None, timeout_s: fl
                 index = volumes.take(genesis, draft).origin.index
             loss = (
                 f"quorum lost: the volumes of {', '.join(volumes.used)} prove entries up to "
-                f"{index}; any later writes are lost"
+                f"{index}; any later writes are lost, and so are all documents"
             )
             if lose_above is None:
                 again = f"To accept that, run it again with --lose-above {index}"
@@ -120,6 +120,9 @@ def _prepare(data_dir: Path, new_dir: Path, backup: Path, genesis: EpochRecord, 
         elif source.exists():
             shutil.copy2(source, new_dir / name)
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())
+    # These are orders to the old cluster, such as to replace a member or a client's key.
+    annotations = tree["metadata"].get("annotations", {})
+    tree["metadata"]["annotations"] = {k: v for k, v in annotations.items() if "dwcp.dev/" not in k}
     tree["spec"]["bootstrap"] = {
         "backup": {
             "file": str(backup),

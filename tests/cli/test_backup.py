@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from dwcp import SyncClient, errors
+from dwcp_operator.local import manifest_edits
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -137,7 +139,15 @@ def test_the_data_survives_an_entry_that_never_ends(
 
         recover = ("recover", "--data", old, "--to", new)
         assert f"--lose-above {stuck - 1}" in dwcp(*recover, "--timeout", 1, code=1)
-        dwcp(*recover, "--lose-above", stuck - 1)
+        tree = yaml.safe_load((old / "manifest.yaml").read_text())
+        manifest_edits.remove_members(["small-0"], 1)(tree)
+        manifest_edits.rotate_client_key("default")(tree)
+        tree["metadata"]["annotations"]["example.com/owner"] = "ann"
+        (old / "manifest.yaml").write_text(yaml.safe_dump(tree))
+        said = dwcp(*recover, "--lose-above", stuck - 1, "-o", "json")
+        assert "and so are all documents" in said
+        metadata = yaml.safe_load((new / "manifest.yaml").read_text())["metadata"]
+        assert metadata["annotations"] == {"example.com/owner": "ann"}, "no order is repeated"
         assert contents(old / "members") == before
         dwcp("up", "--detach", "-f", new / "manifest.yaml", "--data", new)
         assert dwcp("get", "--data", new, "key", "--prefix").count("precious") == 14
