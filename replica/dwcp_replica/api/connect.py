@@ -35,6 +35,7 @@ from dwcp_replica.api import reply_routes
 from dwcp_replica.api.envelopes import TOO_LARGE, decode_frame
 from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.api.places import Places
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
 from dwcp_replica.frames import HELLO_BYTES_MAX, FrameError, FrameSocket
@@ -42,6 +43,7 @@ from dwcp_replica.frames import HELLO_BYTES_MAX, FrameError, FrameSocket
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 20.0
 CONNECTIONS_MAX: Final = 4096
+TOO_MANY: Final = "too-many-connections"
 
 OnTrace = Callable[[bytes, TraceNote], None]
 """Takes the key of a client, and a note that it sent."""
@@ -97,13 +99,20 @@ async def serve_client(
     service: ClientService,
     socket: FrameSocket,
     metrics: ReplicaMetrics,
+    places: Places,
     serve: Callable[[bytes], Awaitable[None]],
     *,
     traces: bool = False,
 ) -> None:
     """Authenticate the client, call `serve` with its key, and close the socket."""
     try:
-        await serve(await _greet(service, socket, traces=traces))
+        client = await _greet(service, socket, traces=traces)
+        if places.has_room(client):
+            with places.taken(client):
+                await serve(client)
+        else:
+            metrics.rejected.labels(TOO_MANY).inc()
+            await socket.close(WSCloseCode.TRY_AGAIN_LATER, TOO_MANY.encode())
     except HelloError as refused:
         metrics.rejected.labels(refused.reason).inc()
         await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
@@ -169,6 +178,7 @@ class ConnectHandler:
         self._problems = problems
         self._metrics = metrics
         self._sockets: set[FrameSocket] = set()
+        self._places = Places(CONNECTIONS_MAX)
 
     async def close(self) -> None:
         """Close every connection."""
@@ -181,9 +191,9 @@ class ConnectHandler:
         if service is None:
             reason = self._host.readiness() or "not running"
             return self._problems.json(503, "not-running", f"this replica is not running: {reason}")
-        if service.replies.connections >= CONNECTIONS_MAX:  # strangers take no places
+        if self._places.are_full:  # strangers take no places
             message = f"this replica serves at most {CONNECTIONS_MAX} connections: try another"
-            return self._problems.json(503, "too-many-connections", message)
+            return self._problems.json(503, TOO_MANY, message)
         response = web.WebSocketResponse(compress=False)
         await response.prepare(request)
         if request.transport is None:
@@ -193,7 +203,7 @@ class ConnectHandler:
         serve = partial(self._serve, service, request, socket, service.replies.epoch)
         try:
             traces = self._on_trace is not None
-            await serve_client(service, socket, self._metrics, serve, traces=traces)
+            await serve_client(service, socket, self._metrics, self._places, serve, traces=traces)
         finally:
             self._sockets.discard(socket)
         return response

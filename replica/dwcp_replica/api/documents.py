@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -42,6 +43,7 @@ from dwcp_replica.api.connect import HEARTBEAT_S, serve_client
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import DocumentsBusyError, DocumentService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.api.places import Places
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, DismissedError, Outlet
 from dwcp_replica.frames import FrameSocket
@@ -90,7 +92,7 @@ class DocumentsHandler:
         self._problems = problems
         self._metrics = metrics
         self._sockets: set[FrameSocket] = set()
-        self._clients = self._streams = 0
+        self._clients, self._streams = Places(CONNECTIONS_MAX), Places(CONNECTIONS_MAX)
 
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
@@ -113,7 +115,7 @@ class DocumentsHandler:
         service, documents = self._host.service(), self._host.documents()
         if service is None or documents is None:
             return self._not_running()
-        if self._clients >= CONNECTIONS_MAX:  # strangers take no places
+        if self._clients.are_full:  # strangers take no places
             message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
             return self._problems.json(503, "too-many-connections", message)
         response = web.WebSocketResponse(compress=False)
@@ -124,7 +126,7 @@ class DocumentsHandler:
         self._sockets.add(socket)
         serve = partial(self._serve, documents, request, socket)
         try:
-            await serve_client(service, socket, self._metrics, serve)
+            await serve_client(service, socket, self._metrics, self._clients, serve)
         finally:
             self._sockets.discard(socket)
         return response
@@ -152,11 +154,9 @@ class DocumentsHandler:
 
         speaker = _Speaker(documents, client, link)
         writer = asyncio.create_task(_write(request, socket, outlet, speaker))
-        self._clients += 1
         try:
             await socket.serve(take)
         finally:
-            self._clients -= 1
             documents.leave(link)
             writer.cancel()
             await asyncio.wait((writer,))
@@ -260,17 +260,14 @@ class DocumentsHandler:
         reader = self._reader(request, name)
         if isinstance(reader, web.Response):
             return reader
-        if self._streams >= CONNECTIONS_MAX:
+        documents, client = reader
+        if not self._streams.has_room(client):
             return self._problems.json(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        await stream.prepare(request)
-        self._streams += 1
-        try:
-            await _stream(*reader, name, stream)
-        except (ConnectionError, DocumentsBusyError):
-            pass  # the client has gone, or will connect again
-        finally:
-            self._streams -= 1
+        # after an error, the client has gone or will connect again
+        with self._streams.taken(client), suppress(ConnectionError, DocumentsBusyError):
+            await stream.prepare(request)
+            await _stream(documents, client, name, stream)
         return stream
 
     async def conflicts(self, request: web.Request) -> web.Response:
@@ -361,8 +358,9 @@ async def _write(
 async def _stream(
     documents: DocumentService, client: bytes, name: str, stream: web.StreamResponse
 ) -> None:
+    """Send each version, for as long as the client may read the document."""
     version: bytes | None = None
-    while True:
+    while documents.allows(client, name, write=False):
         try:
             async with asyncio.timeout(KEEP_ALIVE_S):
                 version = await documents.changed(client, name, version)
@@ -370,4 +368,5 @@ async def _stream(
             await stream.write(b": still here\n\n")
             continue
         data = await documents.view(client, name) or b"null"
-        await stream.write(b"event: document\ndata: " + data + b"\n\n")
+        if documents.allows(client, name, write=False):
+            await stream.write(b"event: document\ndata: " + data + b"\n\n")

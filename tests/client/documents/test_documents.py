@@ -18,6 +18,7 @@ from dwcp.documents import log_route
 from dwcp.documents.doc import Doc
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.gossip import sign_read_token
+from dwcp.wire.operations import Access
 from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, scope_of
 from dwcp.wire.strategies import DocumentSettings
 from dwcp.wire.switch import AdminSwitch
@@ -267,6 +268,28 @@ def test_documents_as_json_and_as_events(tmp_path: Path) -> None:
             code, body, _ = await http.call("GET", f"{url}/dwcp/v1/docs/view/notes", **say)
             assert (code, json.loads(body)["error"]) == (401, "token-expired")
             events.close()
+
+    asyncio.run(run())
+
+
+def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with cluster(tmp_path) as here, here.client(0) as ann:
+            place, bob = here.tasks.places[1], here.keys[1]
+            expires = int(time.time() * 1000) + 60_000
+            say = {
+                "Authorization": sign_read_token(here.genesis.hash(), "n", expires, bob).header()
+            }
+            url = f"{place.url}/dwcp/v1/docs/events/n"
+            async with here.tasks.http.session.get(url, headers=say) as events:
+                assert events.status == 200
+                await ann.set_access(bob.public_key, Access())
+                member = here.documents()[1]
+                await until(lambda: not member.allows(bob.public_key, "n", write=False), what="it")
+                typed(ann.doc("n"), "secret")
+                async with asyncio.timeout(20):
+                    async for line in events.content:
+                        assert b"secret" not in line
 
     asyncio.run(run())
 

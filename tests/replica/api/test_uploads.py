@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
+import msgspec
 import pytest
 
 from dwcp import listener
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.gossip import sign_read_token
+from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api import connect, documents
 from replica.harness import Tasks
 from replica.wait import in_loop, until
@@ -54,3 +60,33 @@ async def test_strangers_take_no_places_of_clients(
         for path in ("connect", "docs/connect"):
             sockets = [await http.ws_connect(f"{place.url}/dwcp/v1/{path}") for _ in range(3)]
             assert all([await socket.receive_bytes(timeout=20) for socket in sockets])
+
+
+@in_loop
+async def test_one_client_cannot_take_all_places(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "CONNECTIONS_MAX", 16)
+    monkeypatch.setattr(documents, "CONNECTIONS_MAX", 16)
+    async with Tasks(tmp_path) as cluster, aiohttp.ClientSession() as http:
+        greedy, other = cluster.operator.clients = [cluster.client, Ed25519Signer.generate()]
+        await cluster.bootstrap()
+        url, genesis = f"{cluster.places[0].url}/dwcp/v1", cluster.genesis.record.hash()
+        held = AsyncExitStack()
+
+        async def is_served(path: str, key: Ed25519Signer) -> bool:
+            if "events" in path:
+                token = sign_read_token(genesis, "n", int(time.time() * 1000) + 60_000, key)
+                stream = await http.get(f"{url}/{path}", headers={"Authorization": token.header()})
+                held.callback(stream.close)
+                return stream.ok
+            socket = await held.enter_async_context(http.ws_connect(f"{url}/{path}"))
+            hello = msgspec.msgpack.decode(await socket.receive_bytes(), type=ServerHello)
+            await socket.send_bytes(msgspec.msgpack.encode(client_hello(genesis, key, hello)))
+            await socket.send_bytes(b"gets a refusal")
+            return (await socket.receive(timeout=20)).type is aiohttp.WSMsgType.BINARY
+
+        for path in ("connect", "docs/connect", "docs/events/n"):
+            async with held:
+                assert sum([await is_served(path, greedy) for _ in range(16)]) == 14
+                assert await is_served(path, other)
