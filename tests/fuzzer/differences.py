@@ -104,7 +104,8 @@ REFUSALS: Final = (
     Refusal("a number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
     Refusal(SEVERAL, "KV.Put", "3 etcdserver: key not found", "5 .*lease not found"),
     Refusal(SEVERAL, "KV", "3 etcdserver: (key not found|invalid sort option)", "3 "),
-    Refusal(SEVERAL, "KV", f"{NO_USER}|{DENIED}", "3 "),
+    Refusal(SEVERAL, "KV", f"{NO_USER}|{DENIED}|15 ", "3 "),
+    Refusal(SEVERAL, "KV.Put", "3 .*key not found|5 .*lease not found", "8 .*space exceeded"),
     Refusal("Every call except `Authenticate` needs a user", "(?!KV.(Put|Range|Del))", NO_USER),
     Refusal(
         "`Compact`, and raising or clearing an alarm, need root",
@@ -166,6 +167,7 @@ PASSWORDS: Final = "Passwords can be longer than 72 bytes"
 TIES: Final = "etcd's order of them is arbitrary"
 ENDED: Final = "A watch that a compaction cancels frees its id at once"
 OPEN_END: Final = "A watch without an end needs the permission for all its keys"
+NO_SPACE: Final = "While the alarm `NOSPACE` is raised, a `Txn` fails only if it executes a put"
 QUOTES: Final = (
     *(one.quote for one in (*REFUSALS, *MASKS)),
     JOINED,
@@ -173,6 +175,7 @@ QUOTES: Final = (
     PASSWORDS,
     TIES,
     ENDED,
+    NO_SPACE,
     OPEN_END,
 )
 

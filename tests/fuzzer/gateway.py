@@ -243,7 +243,10 @@ class _Round:
         answer = await self.compare(method, request)
         if request.action == request.ACTIVATE and isinstance(answer, Message):
             for name in self.draw.sample(FREQUENT, 4):
-                await self.compare(METHODS[name], self.drawn(METHODS[name]))
+                drawn = self.drawn(METHODS[name])
+                inner = [one.DESCRIPTOR.name for one in differences.parts(drawn)][1:]
+                if "PutRequest" not in inner:  # see differences.NO_SPACE
+                    await self.compare(METHODS[name], drawn)
             request.action = request.DEACTIVATE
             await self.compare(method, request)
 
