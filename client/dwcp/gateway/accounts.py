@@ -234,9 +234,7 @@ def _covered(key: bytes, range_end: bytes, permissions: Iterable[Permission]) ->
     """True if the permissions together cover a key or a whole interval."""
     key = reached = key or b"\0"  # a watch on the empty key begins at the first key
     if range_end not in (b"", END) and range_end <= key:
-        # as in etcd, an empty interval needs a permission that reaches beyond both its ends
-        around = (one for one in permissions if one.key < range_end)
-        return any(one.range_end == END or key < one.range_end for one in around)
+        range_end = b""  # as in etcd, an empty interval needs the permission for its key
     for one in sorted(permissions, key=lambda one: one.key):
         end = one.range_end or one.key + b"\0"
         if one.key > reached:

@@ -53,7 +53,7 @@ def accounts(*permissions: Permission) -> Accounts:
         (RangeRequest(b"a", b"d"), [(b"a", b"b"), (b"c", b"d")], False),
         (RangeRequest(b"a", b"\0"), [(b"a", b"z")], False),
         (RangeRequest(b"c", b"b"), [(b"a", b"c")], False),
-        (RangeRequest(b"c", b"b"), [(b"a", b"d")], True),
+        (RangeRequest(b"b", b"a"), [(b"a", b"c")], True),
         (RangeRequest(b"a", b"\0"), [(b"", b"\0")], True),
         (RangeRequest(b"a"), [(b"a", b"")], True),
         (RangeRequest(b"a\0"), [(b"a", b"")], False),
