@@ -74,6 +74,10 @@ def _round_ttl(message: Any) -> None:
     message.TTL = min(message.TTL, 1)
 
 
+def _sort_permissions(message: Any) -> None:
+    message.perm.sort(key=attrgetter("key", "range_end"))
+
+
 def _attaches_a_key(request: Message) -> bool:
     return any(one.DESCRIPTOR.name == "PutRequest" and one.lease for one in parts(request))
 
@@ -104,7 +108,9 @@ REFUSALS: Final = (
     Refusal("a number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
     Refusal(SEVERAL, "KV.Put", "3 etcdserver: key not found", "5 .*lease not found"),
     Refusal(SEVERAL, "KV", "3 etcdserver: (key not found|invalid sort option)", "3 "),
-    Refusal(SEVERAL, "KV", f"{NO_USER}|{DENIED}|15 ", "3 "),
+    Refusal(
+        SEVERAL, "", f"{NO_USER}|{DENIED}|15 ", "3 |8 grpc|2 .*(not provided|too large|larger than)"
+    ),
     Refusal(SEVERAL, "KV.Put", "3 .*key not found|5 .*lease not found", "8 .*space exceeded"),
     Refusal("Every call except `Authenticate` needs a user", "(?!KV.(Put|Range|Del))", NO_USER),
     Refusal(
@@ -147,6 +153,11 @@ MASKS: Final = (
     Mask("the remaining time is rounded up", "LeaseTimeToLiveResponse", _round_ttl),
     Mask("`authRevision` counts differently", "AuthStatusResponse", _cleared("authRevision")),
     Mask("`LeaseLeases` shows a user only", "LeaseLeasesResponse", _only_header, user=LIMITED),
+    Mask(
+        "`RoleGet` sorts permissions with the same key by their end",
+        "AuthRoleGetResponse",
+        _sort_permissions,
+    ),
     Mask("lists the replicas", "MemberListResponse", _only_header),
     Mask("always names the first member as the leader", "StatusResponse", _only_header),
     Mask("alarms apply to the whole cluster", "AlarmMember", _cleared("memberID")),

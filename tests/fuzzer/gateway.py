@@ -268,6 +268,7 @@ class _Round:
             await self.compare(method, method.request(create_request={"key": b"a"}))
             return
         requests = [self.drawn(method) for _ in range(self.draw.choice((2, 6, 12)))]
+        requests = [one for one in requests if one.ByteSize() < 2**21]  # they would fail the call
         first = [one for one in requests if one.HasField("create_request")]
         is_limited = self.user in self.ours.tokens
         for number, request in enumerate(first, 100):
