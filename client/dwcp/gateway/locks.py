@@ -147,7 +147,7 @@ async def _new_lease(backend: Backend) -> int:
 async def _take(backend: Backend, name: bytes, lease: int, value: bytes) -> tuple[bytes, int, int]:
     """Wait until the lease's key is the oldest. Returns it, its create revision, a revision."""
     prefix = name + b"/"
-    key = prefix + b"%x" % (lease % 2**64)
+    key = prefix + b"%x" % lease
     asked = TxnRequest((_created(key, 0),), (PutRequest(key, value, lease),), (RangeRequest(key),))
     header, done = await backend.ask(asked, TxnResponse)
     created = header.revision

@@ -11,6 +11,7 @@ from dwcp import errors
 from dwcp.gateway import locks
 from dwcp.gateway.proto import election_pb2 as election
 from dwcp.gateway.proto import lock_pb2 as lock
+from dwcp.wire.operations import LeaseGrantRequest, LeaseGrantResponse
 from replica.wait import in_loop
 
 
@@ -55,3 +56,11 @@ async def test_errors_have_the_code_unknown_as_in_etcd() -> None:
         with pytest.raises(errors.Refused, match="key is not provided") as refused:
             await locks.release(found.backend, lock.UnlockRequest())
         assert refused.value.code == locks.UNKNOWN
+
+
+@in_loop
+async def test_a_negative_lease_keeps_its_sign_in_the_key() -> None:
+    async with running() as found:
+        await found.backend.ask(LeaseGrantRequest(60, -10), LeaseGrantResponse)
+        held = await locks.acquire(found.backend, lock.LockRequest(name=b"door", lease=-10))
+        assert held.key == b"door/-a"
