@@ -48,7 +48,7 @@ class Heckled(Stateful):
         )
         context = Context(self.genesis, self.liar, self.signers[self.liar], self.draw)
         self.heckler = Improvise(context)
-        self.heckler.join(self._speak, cast(World, _NoWorld()))
+        self.heckler.join(self._speak, lambda _: None, cast(World, _NoWorld()))
 
     @property
     def honest(self) -> list[int]:
