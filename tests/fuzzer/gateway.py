@@ -320,7 +320,7 @@ class _Round:
             and theirs.code == UNAVAILABLE
             and "etcdserver" not in theirs.text
         ):
-            self.report.allowed["etcd crashed, as it does for a name of over 32 KiB"] += 1
+            self.report.allowed["etcd crashed"] += 1
             raise RoundOver
         answers = (request, ours, theirs)
         if not self.are_equal(*answers) and not self.is_allowed(method, *answers):
