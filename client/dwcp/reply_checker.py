@@ -402,7 +402,8 @@ class Collector:
             self.heard.add(member)
             return NOTHING
         own = self._votes.get(member, [])
-        if any(content_of(vote) == content for vote in own):
+        # A repeated reply may be the only sign of a new epoch. `refuse` notes that.
+        if reply.epoch <= self._checker.epoch and any(content_of(vote) == content for vote in own):
             # a record with fewer members may have arrived since
             return self._decide(reply) if self.answer is None else NOTHING
         if (reason := self._refuse(member, reply)) is not None:
