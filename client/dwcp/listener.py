@@ -253,7 +253,7 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         self._needs_tls = listener.context is not None
         self._unread = bytearray()
         self._turns: deque[tuple[asyncio.Future[None], int]] = deque()
-        self._is_paused, self._is_reading = False, True
+        self._is_paused, self._is_reading, self._is_starting = False, True, False
         self._request_bytes = self._unsent_bytes = 0
         self._cost_s = 0.0
         self.host = host
@@ -358,8 +358,13 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         if self._protocol is None:
             self._protocol = self._listener.protocol()
             self._protocol.connection_made(self)
+            self._is_starting = True
+            asyncio.get_running_loop().call_soon(self._started)
         self._request_bytes += len(data)
         self._protocol.data_received(data)
+
+    def _started(self) -> None:
+        self._is_starting = False
 
     def update(self) -> None:
         """Count the memory, queue for a turn, and stop or resume reading, as needed."""
@@ -445,7 +450,10 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         self._leave()
         protocol, self._protocol, self._tls = self._protocol, None, None
         self._unread.clear()
-        if protocol is not None:
+        if protocol is not None and self._is_starting:
+            # aiohttp expects its task to start first, as it does with the loop's own servers
+            asyncio.get_running_loop().call_soon(protocol.connection_lost, exc)
+        elif protocol is not None:
             protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:

@@ -258,3 +258,23 @@ def test_pipelined_requests_wait_for_their_turn(
 
     run(scenario())
     assert not [record for record in caplog.records if record.exc_info]
+
+
+def test_a_connection_may_end_together_with_its_first_data(run: Run) -> None:
+    async def hang_up() -> None:
+        server = HttpServer(runner_of(web.Application(), 1.0, cancels=False))
+        _, writer = await asyncio.open_connection(OTHER, await server.start(OTHER, 0))
+        strangers = server.listener.strangers
+        await until(lambda: strangers.count, what="the connection")
+        (accepted,) = strangers.addresses[OTHER].connections
+        await until(lambda: not accepted.is_closing(), what="its transport")
+        accepted._pass_on(b"GET / HTTP/1.1\r\n")
+        task = accepted.get_protocol()._task_handler
+        accepted.connection_lost(None)
+        (result,) = await asyncio.gather(task, return_exceptions=True)
+        accepted.abort()
+        writer.close()
+        await server.close()
+        assert not isinstance(result, AssertionError)
+
+    run(hang_up())
