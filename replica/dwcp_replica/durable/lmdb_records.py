@@ -32,6 +32,7 @@ Beyond it, the replica must stop.
 RECORD_OVERHEAD_BYTES: Final = 128
 DIGEST_EVERY: Final = 2048
 """After this many changes, some of them are added to the digest before the next checkpoint."""
+DIGEST_AT_ONCE_MAX: Final = 16_384
 WRITTEN_AT_ONCE: Final = 1000
 """The number of records to write before the event loop can do other work."""
 NOW: Final = sys.maxsize
@@ -225,7 +226,8 @@ class LmdbRecords:
         all_checked(changes)
         self._held.update(changes)
         self._undigested.update(changes)
-        if len(self._undigested) >= self._digest_at:
+        # The changes of a large delete wait for the checkpoint: the next put must not pay for them.
+        if 0 <= len(self._undigested) - self._digest_at <= DIGEST_AT_ONCE_MAX:
             self._digest_some()
 
     def remove(self, key: bytes) -> None:

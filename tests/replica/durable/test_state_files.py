@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from dwcp_replica.durable.faults import DiskFull
-from dwcp_replica.durable.lmdb_records import LmdbRecords
+from dwcp_replica.durable.lmdb_records import DIGEST_AT_ONCE_MAX, LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 
 
@@ -275,3 +275,15 @@ def test_what_is_held_shrinks_with_every_commit(tmp_path: Path) -> None:
     records.commit()
     assert records.held_bytes == 0
     directory.close()
+
+
+def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> None:
+    records = LmdbRecords(tmp_path)
+    keys = [b"\x10%d" % number for number in range(2 * DIGEST_AT_ONCE_MAX)]
+    for key in keys:
+        records.set(key, b"v")
+    for key in keys:
+        records.remove(key)
+    records.update({b"\x10put": b"v"})
+    assert not records._changed
+    records.close(sync=False)
