@@ -396,7 +396,8 @@ def test_without_faults_any_order_answers_with_the_f_plus_first(seed: int, n: in
 def test_a_repeated_reply_reveals_a_new_epoch() -> None:
     """The members that are missing for an answer may be in a record that the client lacks."""
     members = Members(4)
-    collected = collector(members)
+    checker = members.checker
+    collected = Collector(checker, REQUEST, ENVELOPE.sig)
     collected.add(1, members.reply(1, REQUEST))
     collected.add(1, members.reply(1, REQUEST, epoch=1))
-    assert members.checker.wants_records
+    assert checker.wants_records

@@ -113,7 +113,7 @@ def test_64_callers_cost_one_envelope_one_signature_and_two_verifications(
     before = world.core.envelopes
     for _ in range(10):
         tickets = [world.submit(put(number)) for number in range(64)]
-        ((_, envelope),) = world.poll()
+        (envelope,) = {envelope for _, envelope in world.poll()}  # some go to all members
         world.now_ms += ROUND_TRIP_MS
         answer(world, envelope, *[PutResponse()] * 64, members=(0, 1, 2, 3))
         world.poll()

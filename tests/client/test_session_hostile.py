@@ -186,4 +186,5 @@ def test_no_clock_no_randomness_no_io(module: object) -> None:
         elif isinstance(node, ast.ImportFrom):
             imported.add(str(node.module).split(".")[0])
     pure = {"__future__", "ast", "collections", "dataclasses", "dwcp", "msgspec", "typing"}
+    pure |= {"contextlib", "re"}
     assert imported <= pure

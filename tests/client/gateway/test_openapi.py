@@ -28,8 +28,8 @@ TAKES_AWAY = ("/v3/maintenance/alarm", "/v3/auth/role/")
 """An alarm stops all writes, and revoked access stays revoked."""
 UNAVAILABLE = {501, 503}
 """Unsupported calls and timeouts. These are not gateway failures."""
-ELECTION = "election: "
-"""etcd also returns 500 if an election has no leader or a different leader."""
+AS_IN_ETCD = ("election: ", "field must be provided", "key is not provided")
+"""etcd also returns 500 if a lock or an election refuses a call for one of these reasons."""
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,9 @@ def test_answers_are_as_the_document_says(operation: Any, url: str) -> None:
     )
     def check(case: Any) -> None:
         response = case.call(base_url=url)
-        is_expected = response.status_code in UNAVAILABLE or ELECTION in response.text
+        is_lock = operation.path.startswith(("/v3/lock/", "/v3/election/"))
+        is_refusal = is_lock and any(words in response.text for words in AS_IN_ETCD)
+        is_expected = response.status_code in UNAVAILABLE or is_refusal
         checks = CHECKS[1:] if is_expected else CHECKS
         case.validate_response(response, checks=checks)
 
