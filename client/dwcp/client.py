@@ -611,7 +611,7 @@ class Client(Calls):
 
     def _on_epoch(self, member: int, epoch: int) -> None:
         self._confirmations.told(member, epoch)
-        self._follower.heard_of(epoch)
+        self._follower.heard_of(epoch, member)
         self._use_members()
 
     def _use_members(self) -> None:

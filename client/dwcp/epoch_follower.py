@@ -2,12 +2,17 @@
 
 All members are asked at once, and the first record that verifies is taken. A member that accepts
 connections and never answers delays nothing: the others are asked again in the meantime.
+
+A liar can name an epoch that does not exist. So only the members that have named one are asked in
+every round, and the others in rounds 1, 2, 4, 8 and so on. The count starts again when another
+member names an epoch, which each can do once per record.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from dwcp import errors
@@ -40,9 +45,11 @@ class RecordRequests:
         self._checker = checker
         self._asked: set[int] = set()
 
-    def whom(self) -> set[int]:
+    def whom(self, *, only_claimants: bool = False) -> set[int]:
         """The members to ask now, by number."""
         members = set(range(self._checker.n)) - self._asked
+        if only_claimants:
+            members &= self._checker.members & self._checker.claimants
         self._asked |= members
         return members
 
@@ -108,17 +115,23 @@ class EpochFollower:
         self._learn = learn
         self._doubts = False
         self._wake = asyncio.Event()
+        self._new_claim = asyncio.Event()
+        self._claims: tuple[int, set[int | None]] = (checker.epoch, set())
+        """The known epoch, and who has named a later one."""
         self._questions = RecordRequests(checker)
 
-    def heard_of(self, epoch: int) -> None:
+    def heard_of(self, epoch: int, member: int | None = None) -> None:
         """A member mentioned an epoch that may be new."""
-        self._checker.unknown_epoch = max(self._checker.unknown_epoch, epoch)
+        self._checker.heard_of(epoch, member)
         self.fetch_if_behind()
 
     def fetch_if_behind(self) -> None:
         """Fetch records if a replica has answered in an unknown epoch."""
         if self._checker.wants_records:
             self._wake.set()
+            if (claims := (self._checker.epoch, self._checker.claimants)) != self._claims:
+                self._claims = claims
+                self._new_claim.set()
 
     def left(self) -> None:
         """Too few members are connected to answer. The missing ones may have been replaced.
@@ -135,7 +148,7 @@ class EpochFollower:
     async def run(self) -> None:
         """Fetch records as they are needed, until cancelled."""
         checker = self._checker
-        again_s, epoch = AGAIN_S_MIN, checker.epoch
+        again_s, epoch, rounds = AGAIN_S_MIN, checker.epoch, 0
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._wake.wait()
@@ -143,13 +156,18 @@ class EpochFollower:
                 doubts, self._doubts = self._doubts, False
                 if not (doubts or checker.wants_records):
                     continue
-                for member in self._questions.whom():
+                rounds = 1 if self._new_claim.is_set() else rounds + 1
+                self._new_claim.clear()
+                asks_all = doubts or rounds.bit_count() == 1
+                for member in self._questions.whom(only_claimants=not asks_all):
                     tasks.create_task(self._ask_one(member))
                 again_s = min(2 * again_s, AGAIN_S_MAX) if checker.epoch == epoch else AGAIN_S_MIN
                 epoch = checker.epoch
-                await asyncio.sleep(again_s)
-                if checker.wants_records:
-                    self._wake.set()
+                await asyncio.sleep(AGAIN_S_MIN)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(again_s - AGAIN_S_MIN):
+                        await self._new_claim.wait()
+                self.fetch_if_behind()
 
     async def _ask_one(self, member: int) -> None:
         checker = self._checker

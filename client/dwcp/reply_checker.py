@@ -143,7 +143,8 @@ class ReplyChecker:
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
         self.records = RecordChain(genesis, verifier)
         self.peers: list[Member] = []
-        self.unknown_epoch = 0
+        self._named: dict[int | None, int] = {}
+        self._named_max = 0
         self._verifier = verifier
         self._scopes: dict[int, Scope] = {}
         self.enter(genesis)
@@ -185,7 +186,17 @@ class ReplyChecker:
     @property
     def wants_records(self) -> bool:
         """True when a replica answered in an epoch whose record is not known here."""
-        return self.unknown_epoch > self.epoch
+        return self._named_max > self.epoch
+
+    @property
+    def claimants(self) -> set[int | None]:
+        """The members that have named an unknown epoch. None stands for any other source."""
+        return {member for member, epoch in self._named.items() if epoch > self.epoch}
+
+    def heard_of(self, epoch: int, member: int | None) -> None:
+        """Note that a member has named an epoch, which may not exist."""
+        self._named[member] = max(self._named.get(member, 0), epoch)
+        self._named_max = max(self._named_max, epoch)
 
     def learn(self, certified: Iterable[CertifiedRecord]) -> str | None:
         """Add later epoch records. Returns why one is invalid, or None."""
@@ -210,7 +221,7 @@ class ReplyChecker:
         """
         record = self.records.record(said.epoch)
         if record is None:
-            self.unknown_epoch = max(self.unknown_epoch, said.epoch)
+            self.heard_of(said.epoch, member)
             return "another-epoch"
         if member not in self.members:
             return "not-a-member"

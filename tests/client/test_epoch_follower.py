@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from typing import Any
+
+import pytest
 
 from client.test_watch_core import Watching
+from dwcp import epoch_follower
 from dwcp.ask import as_answered
 from dwcp.epoch_follower import EpochFollower
+from dwcp.wire.envelope import Reply
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
 from replica.wait import in_loop, until
@@ -58,3 +64,52 @@ async def test_what_is_still_asked_after_enough_answers_is_cancelled() -> None:
             assert await answer == 0
             break
     assert sorted(ended) == [0, 60, 61]
+
+
+@pytest.mark.parametrize("in_reply", [False, True])
+@in_loop
+async def test_a_false_epoch_costs_honest_members_little_and_delays_no_true_one(
+    monkeypatch: pytest.MonkeyPatch, *, in_reply: bool
+) -> None:
+    monkeypatch.setattr(epoch_follower, "AGAIN_S_MIN", 0.001)
+    monkeypatch.setattr(epoch_follower, "AGAIN_S_MAX", 0.001)
+    world = Watching()
+    checker, members = world.checker, world.members.genesis.members
+    shown: list[CertifiedRecord] = []
+    asked: Counter[int] = Counter()
+    rounds_at_record: list[int] = []
+
+    def lie() -> None:
+        epoch = 2**62 + asked[3]
+        if in_reply:
+            checker.refuse(3, Reply(**{**blank, "epoch": epoch}), b"")
+            follower.fetch_if_behind()
+        else:
+            follower.heard_of(epoch, 3)
+
+    async def ask(member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
+        asked[members.index(member)] += 1
+        if member != members[3]:
+            return tuple(shown[epoch:])
+        lie()
+        return ()
+
+    def learn(records: tuple[CertifiedRecord, ...]) -> None:
+        assert checker.learn(records) is None
+        rounds_at_record.append(asked[3])
+
+    blank: dict[str, Any] = dict.fromkeys(Reply.__struct_fields__, 0)
+    follower = EpochFollower(checker, ask, learn)
+    running = asyncio.create_task(follower.run())
+    try:
+        lie()
+        await until(lambda: asked[3] >= 100, what="100 rounds", seconds=10)
+        assert [asked[member] for member in range(3)] == [asked[3].bit_length()] * 3
+        shown.append(world.next_record(members))
+        rounds = asked[3]
+        follower.heard_of(1, 0)
+        await until(lambda: checker.epoch == 1, what="the record", seconds=10)
+        assert rounds_at_record[0] <= rounds + 1
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
