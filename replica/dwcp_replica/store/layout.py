@@ -121,12 +121,15 @@ class Lease(Struct, frozen=True, array_like=True):
 class Voter(Struct, frozen=True, array_like=True):
     """`sequence` and `first` of a member's latest LeaseVote.
 
-    `since_ms` is the agreed time at which it last gave all leases their full time.
+    `since_ms` is the agreed time at which it last gave all leases their full time. `credits` is
+    how many more renewals it could name as halfway and as expired, when there had been `renewals`.
     """
 
     sequence: int
     first: int
     since_ms: int
+    renewals: int = 0
+    credits: tuple[int, int] = (0, 0)
 
 
 class KeyHead(Struct, array_like=True):

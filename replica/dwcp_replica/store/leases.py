@@ -10,6 +10,11 @@ them.
 is estimated from the entries' timestamps, which a leader can shift. Members therefore also vote
 when half of the time has passed, and the estimate must lie in the half that their votes show.
 
+*The cost of votes.* Each renewal that a vote names costs its member a credit, and the rest of the
+vote is ignored when none is left. An honest member names a renewal once as halfway and once as
+expired, and again after an outage. Credits for both come with the clients' renewals, so a liar can
+only add work in proportion to theirs. They don't come with time, which a leader could hold back.
+
 *Fair share.* An eighth of all leases is reserved, in equal parts for each client.
 """
 
@@ -21,7 +26,7 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp.wire.leases import LeaseVote, LeaseVoted
+from dwcp.wire.leases import RENEWALS_PER_VOTE, LeaseVote, LeaseVoted
 from dwcp.wire.operations import (
     Failure,
     LeaseGrantRequest,
@@ -62,6 +67,9 @@ TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
 KEYS_PER_VOTE: Final = 4096
 """After a vote has deleted this many keys, the rest of it is ignored. The member repeats that."""
+CREDITS_PER_RENEWAL: Final = 2
+CREDITS_PER_VOTE: Final = 32
+"""With these, leases still end after any number of outages."""
 ID_OVERHEAD_BYTES: Final = 9
 _RESERVED_PART: Final = 8
 
@@ -171,15 +179,19 @@ class Leases:
             return failure
         voters = {key: voter for key, voter in self.voters().items() if key in self._members}
         before = voters.get(member)
+        credit = self._credits(before or Voter(0, 0, 0))
         if before is None or before.first != vote.first:
             before = Voter(0, vote.first, max(0, self.stamp_ms - vote.running_ms))
-        voters[member] = structs.replace(before, sequence=vote.sequence)
-        self._records.set(VOTERS, encode(voters))
+        voter = voters[member] = structs.replace(before, sequence=vote.sequence)
         deleted = 0
         for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
-            for id_, lease in filter(None, map(self.renewed_by, dict.fromkeys(renewals))):
+            for renewal in renewals[: credit[expired]]:
                 if deleted >= KEYS_PER_VOTE:
                     break
+                credit[expired] -= 1
+                if (found := self.renewed_by(renewal)) is None:
+                    continue
+                id_, lease = found
                 votes = {key: one for key, one in lease.votes.items() if key in voters}
                 votes[member] = (vote.sequence, expired)
                 voted = structs.replace(lease, votes=votes)
@@ -187,6 +199,9 @@ class Leases:
                     deleted += self._end(id_, lease)
                 elif vote_of(member, lease, voters) != expired:
                     self._records.set(LEASE + signed(id_), encode(voted))
+        left = (credit[False], credit[True])
+        voters[member] = structs.replace(voter, renewals=self._keys.head.renewals, credits=left)
+        self._records.set(VOTERS, encode(voters))
         return LeaseVoted()
 
     def has_enough_votes(self, lease: Lease, voters: Voters) -> bool:
@@ -226,6 +241,13 @@ class Leases:
         return tuple(keys)
 
     # --- inside -------------------------------------------------------------------------------
+
+    def _credits(self, voter: Voter) -> dict[bool, int]:
+        """How many renewals a member may now name as expired (True) and as halfway (False)."""
+        head = self._keys.head
+        earned = CREDITS_PER_VOTE + CREDITS_PER_RENEWAL * (head.renewals - voter.renewals)
+        most = CREDITS_PER_RENEWAL * head.leases + RENEWALS_PER_VOTE
+        return {kind: min(voter.credits[kind] + earned, most) for kind in (False, True)}
 
     def _left_ms(self, member: bytes, lease: Lease, voters: Voters) -> int:
         """Estimate in how many milliseconds a member votes that the lease has expired."""

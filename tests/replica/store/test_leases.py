@@ -23,6 +23,7 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp_replica.store import KeyLimits, KeyStore
+from dwcp_replica.store.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import STALE_VOTE
 from replica.store.driver import ALICE, BOB, GENESIS
@@ -121,9 +122,30 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
     for start in range(0, 20_000, 1000):
         log.vote(0, 1, *range(start, start + 1000))
         sizes.add(sum(len(key + value) for key, value in log.store.records()))
-    assert len(sizes) == 1
+    assert max(sizes) - min(sizes) <= 2, "only the encoding of its credits varies"
     again = envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, (1,)))
     assert log.entry(again) == [(STALE_VOTE,)]
+
+
+def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
+    store, count = KeyStore(MemoryRecords()), 1024
+    leases, renewals = store.leases, tuple(range(1, count + 1))
+    leases.enter(GENESIS)
+    liar, *honest = (member.identity for member in GENESIS.members)
+    for id_ in renewals:
+        store.execute(LeaseGrantRequest(10, id_), 1000)
+    written = []
+    for sequence in range(1, 11):
+        leases.vote(liar, LeaseVote(sequence, sequence, 0, renewals))
+        votes = [lease.votes[liar] for lease in map(leases.get, renewals) if lease is not None]
+        written.append(votes.count((sequence, True)))
+    assert sum(written) == CREDITS_PER_RENEWAL * count + 10 * CREDITS_PER_VOTE
+    assert written[-1] == CREDITS_PER_VOTE
+    for sequence in range(1, 6):  # outages that came after half of the time
+        leases.vote(honest[0], LeaseVote(sequence, sequence, 0, (), renewals))
+    for member in honest[:2]:
+        leases.vote(member, LeaseVote(6, 6, 0, renewals))
+    assert store.keys.head.leases == 0
 
 
 def shared_store(leases_max: int = 64) -> KeyStore:

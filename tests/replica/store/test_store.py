@@ -61,7 +61,7 @@ def from_scratch(store: Store) -> bytes:
     return tree.root()
 
 
-GOLDEN = "99725651700a2df62dc42ab4f3f2b0d54118328d8192f8a9a7e79dc9e13afa42"
+GOLDEN = "6bc7e9e0cfffc02b6b998e61b53e5950136af395d9ab737c2f1a9b5596cc33df"
 
 
 def test_golden_digest() -> None:
