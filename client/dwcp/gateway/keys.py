@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
@@ -60,9 +61,15 @@ async def compact(backend: Backend, m: pb.CompactionRequest) -> pb.CompactionRes
     return pb.CompactionResponse(header=backend.header(header.revision))
 
 
+def random_lease_id() -> int:
+    """An id that other users cannot guess. Whoever knows it can use a lease that has no keys."""
+    return 1 + secrets.randbelow(2**63 - 1)
+
+
 async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     """Lease.LeaseGrant."""
-    header, result = await backend.ask(LeaseGrantRequest(m.TTL, m.ID), LeaseGrantResponse)
+    request = LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
+    header, result = await backend.ask(request, LeaseGrantResponse)
     return pb.LeaseGrantResponse(
         header=backend.header(header.revision), ID=result.id, TTL=result.ttl
     )

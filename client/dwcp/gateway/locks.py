@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from dwcp import errors
 from dwcp.calls import prefix_end
 from dwcp.gateway.backend import Backend
+from dwcp.gateway.keys import random_lease_id
 from dwcp.gateway.messages import key_value
 from dwcp.gateway.proto import election_pb2 as election
 from dwcp.gateway.proto import lock_pb2 as lock
@@ -140,7 +141,8 @@ def _check_leader(m: election.ProclaimRequest | election.ResignRequest) -> None:
 
 async def _new_lease(backend: Backend) -> int:
     """Create a lease. Leases identify callers: without one, all would hold the lock at once."""
-    _, granted = await backend.ask(LeaseGrantRequest(SESSION_TTL_S, 0), LeaseGrantResponse)
+    request = LeaseGrantRequest(SESSION_TTL_S, random_lease_id())
+    _, granted = await backend.ask(request, LeaseGrantResponse)
     return granted.id
 
 

@@ -345,3 +345,15 @@ async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) 
         elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
         async with aiohttp.ClientSession(f"http://{here.address}", connector=elsewhere) as http:
             assert await Entrance(http, here.address, here.backends).log_in("ann")
+
+
+@in_loop
+async def test_the_ids_of_leases_cannot_be_predicted(tmp_path: Path) -> None:
+    ids = set()
+    for name in ("one", "other"):
+        (tmp_path / name).mkdir()
+        async with cluster(tmp_path / name) as members:
+            here = await members.gateway()
+            ids.add((await here.ok("lease/grant", "", TTL=600))["ID"])
+            ids.add((await here.ok("election/campaign", "", name=MINE))["leader"]["lease"])
+    assert len(ids) == 4, "two clusters with the same history"
