@@ -21,7 +21,7 @@ from dwcp_cli.admin import genesis_of
 from dwcp_cli.backups import encryption
 from dwcp_cli.backups.catalog import Catalog, time_text
 from dwcp_cli.backups.errors import BackupError
-from dwcp_cli.backups.storage import open_storage
+from dwcp_cli.backups.storage import S3_SCHEME, open_storage
 from dwcp_cli.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.fetch_backup import NotTakenError
 from dwcp_cli.options import data_option, timeout_option
@@ -158,6 +158,8 @@ def create(
     stopped = None if volumes is None else Volumes(volumes, until, timeout_s, "--until")
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
+    if not location.startswith(S3_SCHEME) and not Path(location).is_dir():
+        fail(EXIT_REFUSED, f"{location} is not a directory: create it, or name another with --to")
     policy = Policy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))

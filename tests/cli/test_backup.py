@@ -159,3 +159,8 @@ def test_the_data_survives_an_entry_that_never_ends(
 
 def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_a_missing_directory_is_refused_before_the_cluster_is_asked(tmp_path: Path) -> None:
+    said = dwcp("backup", "create", "--data", tmp_path, "--to", tmp_path / "missing", code=1)
+    assert "missing is not a directory: create it" in said
