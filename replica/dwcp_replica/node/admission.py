@@ -243,15 +243,18 @@ class Admission:
         answer: Callable[[Answer], None],
         sender: bytes | None,
     ) -> None:
-        match self._rules.take(envelope, body, time.monotonic()):
+        engine = self._engine
+        forwards = engine.followed is not None
+        match self._rules.take(envelope, body, time.monotonic(), forwards=forwards):
             case Outcome() as known:
                 reply = self._reply(known)
                 if reply is not None:
                     answer(reply)
             case Refusal() as refusal:
                 self._refuse(envelope, refusal, answer)
+            case Verdict.WAIT:
+                pass  # the leader may not have it, so it must not be timed
             case verdict:
-                engine = self._engine
                 if verdict is Verdict.SUBMIT:
                     engine.inbox.put(Submit(envelope))
                 if sender == envelope.client:

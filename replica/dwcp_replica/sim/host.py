@@ -352,7 +352,8 @@ class Host:
         checked = self._admission.check(envelope, self.core.pending, now_s, is_client=is_client)
         found: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
-            found = self._admission.take(envelope, checked, now_s)
+            forwards = self.core.followed is not None
+            found = self._admission.take(envelope, checked, now_s, forwards=forwards)
         else:
             found = checked
         if found in (Verdict.SUBMIT, Verdict.SUBMITTED):

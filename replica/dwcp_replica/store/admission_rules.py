@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from enum import Enum
+from math import inf
 from typing import Final
 
 import msgspec
@@ -26,6 +27,15 @@ SUBMIT_AGAIN_S: Final = 1.0
 """A repeated envelope goes to the engine again only after this long: it may have left its pool."""
 IN_FLIGHT_S_MAX: Final = 60.0
 """After this long an envelope no longer counts against its client: it may have been dropped."""
+FORWARD_SHARE: Final = 0.1
+FORWARD_BURST_S: Final = 0.4
+"""What a backup's forwarded requests may cost the leader: half of what net/throttle.py allows.
+
+Beyond that, the leader would read the backup more slowly, also its votes.
+"""
+_FORWARD_S, _FORWARD_BYTE_S, _FIRST_BYTE_S = 0.00025, 1e-8, 5e-8
+_FIRST_BYTES: Final = 64 * 1024
+"""The leader's prices for a forwarded request. Its first bytes cost extra."""
 _NOT_A_CLIENT: Final = Refusal(
     RefusalReason.UNKNOWN_CLIENT,
     Failure(7, "this is the key of a member, not of a client: use a declared identity"),
@@ -38,6 +48,7 @@ class Verdict(Enum):
     BUSY = "tell the client to send it again later"
     SUBMIT = "pass it to the engine"
     SUBMITTED = "nothing: the engine has just got it"
+    WAIT = "nothing: the client has sent it to the leader too, or will send it again"
 
 
 class AdmissionRules:
@@ -48,6 +59,8 @@ class AdmissionRules:
         self._in_flight: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
         self._submitted_s: dict[bytes, float] = {}
         self._per_client: Counter[bytes] = Counter()
+        self._forwarded_s: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
+        """What each client has cost beyond its share, and when. The latest comes last."""
 
     def check(
         self, envelope: Envelope, pending: int, now_s: float, *, is_client: bool
@@ -71,9 +84,12 @@ class AdmissionRules:
         return Verdict.BUSY if self._is_busy(envelope, pending, now_s) else body
 
     def take(
-        self, envelope: Envelope, body: EnvelopeBody, now_s: float
+        self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, forwards: bool = False
     ) -> Outcome | Refusal | Verdict:
-        """Return the known answer to an envelope with a valid signature, or whether to submit."""
+        """Return the known answer to an envelope with a valid signature, or whether to submit.
+
+        `forwards` says that the engine would pass it on to the leader.
+        """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
             return Verdict.SUBMITTED  # its answer waits for the members' failure reports
@@ -83,8 +99,10 @@ class AdmissionRules:
         if request not in self._in_flight:
             self._in_flight[request] = (envelope.client, now_s)
             self._per_client[envelope.client] += 1
-        elif now_s - self._submitted_s[request] < SUBMIT_AGAIN_S:
+        elif now_s - self._submitted_s.get(request, -inf) < SUBMIT_AGAIN_S:
             return Verdict.SUBMITTED
+        if forwards and not self._may_forward(envelope, now_s):
+            return Verdict.WAIT
         self._submitted_s[request] = now_s
         return Verdict.SUBMIT
 
@@ -97,6 +115,20 @@ class AdmissionRules:
             if not self._per_client[client]:
                 del self._per_client[client]
         return since_s
+
+    def _may_forward(self, envelope: Envelope, now_s: float) -> bool:
+        """True if the client has not used its equal part of FORWARD_SHARE. It is then charged."""
+        clients, size = self._forwarded_s, len(envelope.body)
+        used_s, then_s = clients.pop(envelope.client, (0.0, now_s))
+        while clients and next(iter(clients.values()))[1] < now_s - FORWARD_BURST_S / FORWARD_SHARE:
+            clients.popitem(last=False)
+        part = 1 / (len(clients) + 1)
+        used_s = max(0.0, used_s - part * FORWARD_SHARE * (now_s - then_s))
+        has_room = used_s < part * FORWARD_BURST_S
+        if has_room:
+            used_s += _FORWARD_S + size * _FORWARD_BYTE_S + min(size, _FIRST_BYTES) * _FIRST_BYTE_S
+        clients[envelope.client] = used_s, now_s
+        return has_room
 
     def _is_busy(self, envelope: Envelope, pending: int, now_s: float) -> bool:
         while self._in_flight:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import Protocol
+from dwcp_replica.sim import limits
 from dwcp_replica.sim.goal_bugs import pursuing
 from dwcp_replica.sim.goals import GOALS, Dawdle
 from dwcp_replica.sim.run import Simulation
 from dwcp_replica.sim.world import Link, Machine
 from dwcp_replica.store.leader_judge import DEBT_MS_MIN
+from dwcp_replica.store.limits import StoreLimits
 
 both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 
@@ -40,3 +45,32 @@ def test_an_honest_leader_stays_if_all_disks_are_slow(protocol: Protocol) -> Non
     report = Simulation(replace(scenario, machines=(Machine(sync_ms=20),) * 4)).run()
     assert report.virtual_ms > 1.5 * DEBT_MS_MIN
     assert report.views == 1
+
+
+@both
+def test_a_client_cannot_make_backups_flood_the_leader(
+    protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader would read the backups more slowly, also their votes, and lose its place."""
+    monkeypatch.setattr(limits, "STORE", StoreLimits())
+    setting = replace(pursuing("frame", protocol), liars={}, clients=2, operations=160)
+    scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=100)
+    simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
+    signer, genesis = simulation.admin._signer, simulation.genesis.hash()
+
+    def send(number: int) -> None:
+        put = PutRequest(b"k", bytes(65_000))
+        body = msgspec.msgpack.encode(EnvelopeBody(10**6, number + 1, number, (put,)))
+        envelope = Envelope(
+            signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body))
+        )
+        simulation.checker.submitted.add(envelope.digest())
+        for host in simulation.hosts[1:]:
+            host.envelope(envelope)
+
+    for number in range(700):
+        simulation.world.at(500 + number, send, number)
+    simulation.world.run(6000, lambda: False)
+    calls = simulation.clients[1].calls
+    assert max((call.returned_ms or 6000) - call.invoked_ms for call in calls) < 500
+    assert {host.core.standing().primary for host in simulation.hosts} == {0}
