@@ -22,7 +22,7 @@ The whole state is in `Records`. The first byte of a key is the kind of record:
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import repeat
@@ -133,6 +133,7 @@ class Root(Struct, frozen=True, array_like=True):
     applied_index: int
     stamp_ms: int
     next_session: int
+    spent: tuple[tuple[bytes, int], ...]
 
 
 class ForeignStateError(Exception):
@@ -163,8 +164,8 @@ class Store:
         self.stamp_ms = 0
         self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
-        self._spent: Counter[bytes] = Counter()
-        """The work that each client has done in the current entry."""
+        self._spent: dict[bytes, int] = {}
+        """The recent work of each client, see `StoreLimits.entry_budget`."""
         self.on_error: Callable[[Exception], None] = lambda _error: None
         """Called with each unexpected exception, after its step was undone."""
         self._place = 0
@@ -232,7 +233,9 @@ class Store:
         assert not self.in_entry, f"entry {index} before the last one was executed to its end"
         self.applied_index = index
         self.in_entry = True
-        self._spent.clear()
+        # The leader orders entries ahead of their execution, so a budget for each would add up.
+        forgiven = self._limits.envelope_budget
+        self._spent = {c: units - forgiven for c, units in self._spent.items() if units > forgiven}
         keys, sessions = self._keys, self._sessions
         now_ms = self.stamp_ms = keys.leases.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
         self._place, self._foreseen = 0, self.failed.take_foreseen(index)
@@ -365,7 +368,8 @@ class Store:
 
     def _root(self) -> bytes:
         next_session = self._sessions.next_number
-        root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session)
+        spent = tuple(sorted(self._spent.items()))
+        root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent)
         return msgspec.msgpack.encode(root)
 
     def _load(self) -> None:
@@ -373,6 +377,7 @@ class Store:
         self._sessions = Sessions(self._limits.sessions)
         self.applied_index = self._start_index
         self.stamp_ms = 0
+        self._spent = {}
         self._keys = KeyStore(self.held, self._limits.keys)
         self.modes = ModeTable(self._first_record, self.held)
         self.enter(self.record)
@@ -390,6 +395,7 @@ class Store:
                 )
             self.applied_index = root.applied_index
             self.stamp_ms = root.stamp_ms
+            self._spent = dict(root.spent)
             self._sessions.next_number = root.next_session
             self._sessions.load(self.held)
         if self._machine is not None:
@@ -511,11 +517,11 @@ class Store:
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         meter, limits = self._keys.meter, self._limits
-        began, is_small = meter.used, self._spent[client] > limits.entry_budget
+        began, is_small = meter.used, self._spent.get(client, 0) > limits.entry_budget
         revision = self.revision
         failing = self._foreseen.get(self._place, 0)
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
-        cost = meter.used - began
+        cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._place, failing), revision)
             cost = limits.entry_budget + 1  # the true cost is not the same when it is skipped
@@ -526,7 +532,7 @@ class Store:
             self._sessions.close(fresh, body, reply)
         else:
             self._sessions.record(fresh, body, reply, self.stamp_ms)
-        self._spent[client] += cost
+        self._spent[client] = self._spent.get(client, 0) + cost
         return outcome
 
     def _run_all(

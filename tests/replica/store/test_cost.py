@@ -38,7 +38,7 @@ from dwcp_replica.store.store import Store, StoreLimits
 from dwcp_replica.store.txn import check
 from dwcp_replica.store.watch_events import read_page, trimmed
 from replica.core.conversation import Conversation
-from replica.store.driver import ALICE, BOB, Driver, results_of
+from replica.store.driver import ALICE, BOB, GENESIS, Driver, results_of
 from replica.store.driver import envelope as signed
 
 KEYS = 20_000
@@ -293,6 +293,23 @@ def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operati
     kinds = [type(results_of(outcome)[0]) for outcome in outcomes]
     assert kinds == [RangeResponse, RangeResponse, Deferred, Deferred, PutResponse, RangeResponse]
     assert results_of(driver.one(signed(mine, 9, scan))) == (RangeResponse(count=1001),)
+
+
+def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
+    limits = StoreLimits(envelope_budget=250, entry_budget=500)
+    driver = Driver(limits)
+    mine, other = driver.open(), driver.open(BOB)
+    for at in range(100):
+        puts = (PutRequest(b"%d/%d" % (at, number)) for number in range(10))
+        driver.one(signed(other, 1 + at, *puts, acked=at, signer=BOB))
+    scan = RangeRequest(*EVERYTHING, min_mod_revision=2**40)  # four times the share of an entry
+    kinds = []
+    for at in range(20):
+        kinds.append(type(results_of(driver.one(signed(mine, 1 + at, scan)))[0]))
+        driver.store.commit()
+        driver.store = Store(GENESIS, limits, driver.store.held)  # a restart forgives nothing
+    assert set(kinds) == {RangeResponse, Deferred}
+    assert 2 <= kinds.count(RangeResponse) <= 6
 
 
 def test_a_page_of_a_watch_ends_early_if_the_events_it_skips_are_large() -> None:

@@ -61,7 +61,7 @@ def from_scratch(store: Store) -> bytes:
     return tree.root()
 
 
-GOLDEN = "6bc7e9e0cfffc02b6b998e61b53e5950136af395d9ab737c2f1a9b5596cc33df"
+GOLDEN = "8d0ed422d3557f86008625979e1c12dfd6dcbf0c2aa13835089dcf8889826e5d"
 
 
 def test_golden_digest() -> None:
