@@ -24,7 +24,7 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "db89933e47d44f23936dfa7c9193713121cd7e96"
+PREVIOUS = "8908a3fc211da95e81a18f78108b13f5a05222ee"
 OLDER_FORMAT = "6a9a7509eda9b50c78b922a33183f706c2a164a7"
 FOLDERS = ("cli", "client", "operator", "replica")
 WRITER = """
