@@ -66,6 +66,9 @@ def test_a_backup_under_load_begins_another_cluster(
     reliability.note("backup taken under load", load.result, f"{last['seconds']} s for the backup")
     pods = ("pods", "--selector=dwcp.dev/backup=now", source.where)
     sandbox.wait_until(lambda: "the end of its pod" if sandbox.get(*pods)["items"] else "", 30)
+    stop = '--patch={"spec":{"hibernate":true}}'
+    sandbox.kubectl("patch", "dwcpcluster", "source", "--type=merge", stop, source.where)
+    sandbox.kubectl("wait", "pod/source-1", "--for=delete", "--timeout=60s", source.where)
     take(sandbox, namespace, "volume", fromVolume={"member": "source-1"})
     assert last_of(sandbox, namespace, "volume")["revision"] >= last["revision"]
     sandbox.kubectl("delete", "dwcpcluster", "source", source.where)

@@ -106,7 +106,7 @@ spec:
                 minimum: 0
               fromVolume:
                 description: Read a member's volume instead of asking the members, if they cannot run.
-                  Such a backup is always a full one.
+                  Set spec.hibernate of the cluster first. Such a backup is always a full one.
                 type: object
                 required:
                 - member

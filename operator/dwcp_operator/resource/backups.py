@@ -42,8 +42,8 @@ class BackupSpec(BackupStore):
     keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
     """Also keep the backups that are needed to restore data from up to this many days ago."""
     from_volume: FromVolume | None = None
-    """Read a member's volume instead of asking the members, if they cannot run. Such a backup is
-    always a full one."""
+    """Read a member's volume instead of asking the members, if they cannot run. Set spec.hibernate
+    of the cluster first. Such a backup is always a full one."""
     suspend: bool = False
     """Pause the backups."""
 

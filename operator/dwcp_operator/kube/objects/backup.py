@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import (
     MANAGER,
-    MEMBER_LABEL,
     ORIGIN_PORT,
     SERVE_PORT,
     Object,
@@ -117,13 +116,6 @@ def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> Non
     container["args"] += ["--volumes", path]
     if source.until is not None:
         container["args"] += ["--until", str(source.until)]
-    # The member's Pod may still have the volume, and then only its node can mount it.
-    labels = {**subject.selector, MEMBER_LABEL: source.member}
-    term = {"labelSelector": {"matchLabels": labels}, "topologyKey": "kubernetes.io/hostname"}
-    wishes = [{"weight": 100, "podAffinityTerm": term}]
-    pod["spec"]["affinity"] = {
-        "podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": wishes}
-    }
 
 
 def restore_pod(subject: Subject, settings: PodSettings) -> Object:
