@@ -35,7 +35,7 @@ from dwcp_replica.core.effects import Suspect
 from dwcp_replica.core.state import IN_FLIGHT_MAX
 from dwcp_replica.store.store import Outcome
 
-FACTOR: Final = 3
+FACTOR: Final = 2
 """A request may take this multiple of the estimate."""
 SLACK_MS: Final = 3.0
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}

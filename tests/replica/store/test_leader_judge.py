@@ -53,6 +53,12 @@ def test_a_delay_counts_only_if_neither_links_nor_own_work_explain_it() -> None:
     assert not Backup().suspects(0, took_ms=100, own_ms=40)
 
 
+def test_a_leader_that_leaves_a_fifth_of_the_writes_is_suspected() -> None:
+    """Real PBFT members see about these times, with a lying and with an honest leader."""
+    assert Backup(rtt_ms=0.8).suspects(0, took_ms=36, own_ms=9.5)
+    assert not Backup(rtt_ms=0.9).suspects(0, took_ms=10, own_ms=7)
+
+
 def test_two_long_stalls_are_no_reason() -> None:
     backup = Backup()
     for number in range(2):
