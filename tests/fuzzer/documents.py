@@ -1,7 +1,7 @@
 """Sends signed operations to a document, and reads it with every conflict strategy.
 
 An operation is valid only if its edits refer to elements that exist. So each operation works on
-one list or text, and the generator is told which elements its predecessors have put there.
+one list or text, and the generator knows which elements its predecessors have put there.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class Authors(Protocol):
 class Rules:
     """What a document needs to validate operations.
 
-    `on_failure` is told of internal errors: the document's name, the operation's hash, the error.
+    After an internal error, `on_failure` gets the document name, operation hash and error.
     """
 
     genesis: bytes

@@ -192,7 +192,7 @@ class FileRights(Rights):
 class AccountRights(Rights):
     """The rights of a caller under the cluster's accounts.
 
-    As in etcd, a lease has no owner: whoever may write all its keys may use it.
+    As in etcd, no etcd user owns a lease: any user who may write all its keys may use it.
     """
 
     def __init__(

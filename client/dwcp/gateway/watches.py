@@ -91,7 +91,7 @@ class _Stream:
         self._backend = backend
         self._caller = backend.rights.user() or backend.rights.caller.address
         self._evicted: list[int] = []
-        """The watches that have ended for lack of room, until the caller is told."""
+        """Watches that the quota has ended, and whose cancellation has not been sent yet."""
         self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
         self._open: list[pb.WatchResponse] | None = None
         """The last item of the queue, while small responses may be added to it."""
