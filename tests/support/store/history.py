@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "8d0ed422d3557f86008625979e1c12dfd6dcbf0c2aa13835089dcf8889826e5d"
+GOLDEN = "b90912b0d477802ba9870c1b7ca2afde39f7028d70519d56e1c6fecccc7717ec"
 """The digest of the state after `scenario`."""
 
 
