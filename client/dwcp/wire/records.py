@@ -93,6 +93,9 @@ class Parameters(Struct, frozen=True, array_like=True):
     - `fast_reads` lets a quorum answer reads that skip the log; otherwise all members must. Clients
       then wait for a quorum of equal replies to every other request.
     - `modes` says how links are measured and how the mode is chosen.
+    - `quota_bytes` limits the size of the store.
+    - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
+      than this much agreed time, or this many revisions. 0 turns that schedule off.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -100,6 +103,9 @@ class Parameters(Struct, frozen=True, array_like=True):
     max_clock_skew_ms: Annotated[int, Meta(ge=1)] = 30_000
     fast_reads: bool = False
     modes: ModePolicy = ModePolicy()
+    quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3
+    keep_ms: Count = 3_600_000
+    keep_revisions: Count = 0
 
 
 class EpochRecord(Struct, frozen=True, array_like=True):

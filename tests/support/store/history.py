@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "b90912b0d477802ba9870c1b7ca2afde39f7028d70519d56e1c6fecccc7717ec"
+GOLDEN = "02846b60d7ec276f75dc28b7485ce3421bb5ce86e946fd60e79a4787febcfc13"
 """The digest of the state after `scenario`."""
 
 
