@@ -11,6 +11,7 @@ a new name.
 - `identity.key`, `tls.key`, `tls.crt`, and files of a key change (rekey.py)
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`, `genesis.msgpack`
+- `log-opened`: shows that `wal/` must not be empty any more
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
 """
@@ -50,6 +51,7 @@ _GENESIS: Final = "genesis.msgpack"
 _INVITATION: Final = "invitation.msgpack"
 _REMOVED: Final = "removed.json"
 _WAL: Final = "wal"
+_LOG_OPENED: Final = "log-opened"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
 _BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, "lost+found"})
 """The files that an incomplete first start may have left."""
@@ -163,6 +165,14 @@ class DataDirectory:
     def wal_path(self) -> Path:
         """The directory of the write-ahead log."""
         return self.path / _WAL
+
+    def note_log_opened(self) -> None:
+        """Remember that the log has files, so that their loss is noticed. Raises DiskFailure."""
+        try:
+            if not (self.path / _LOG_OPENED).exists():
+                replace_file(self.path / _LOG_OPENED, b"")
+        except OSError as error:
+            raise DiskFailure(f"cannot write to {self.path}: {error}") from error
 
     @property
     def state_path(self) -> Path:
@@ -293,7 +303,8 @@ def _open_member(path: Path, name: str, cluster: str) -> MemberFile:
         if not (path / file).exists():
             raise LostIdentity(f"{path} has lost {file}: {_REPLACE}")
     # Starting with an empty log, the member could vote twice (epochs.md, On disk first).
-    if not (path / _WAL).is_dir():
+    log = path / _WAL
+    if not log.is_dir() or ((path / _LOG_OPENED).exists() and not any(log.iterdir())):
         raise LostIdentity(f"{path} has lost its log, {_WAL}/: {_REPLACE}")
     return member
 

@@ -19,6 +19,7 @@ from dwcp_replica.durable.segment import (
     has_record_after,
     scan_segment,
 )
+from dwcp_replica.durable.sync_mark import read_sync_mark
 from dwcp_runtime.files import replace_file, sync_directory
 
 STATE: Final = "state.json"
@@ -117,7 +118,17 @@ def recover(directory: Path, binding: bytes, boot_id: str) -> RecoveredLog:
         if not _read_segment(log, directory, number, highest, binding, is_same_boot):
             return log
     log.state = msgspec.structs.replace(log.state, segment=highest)
+    _check_complete(log, read_sync_mark(directory))
     return log
+
+
+def _check_complete(log: RecoveredLog, synced: int) -> None:
+    """Report a damaged tail if the log ends before the last record that was synced."""
+    last = log.next_ordinal - 1
+    if last < synced and (log.damage is None or log.damage.harmless):
+        detail = f"the log ends after record {last}, but {synced} were synced, perhaps with votes"
+        log.damage = Damage(DamageKind.TAIL, harmless=False, detail=detail)
+        log.state = msgspec.structs.replace(log.state, damage=log.damage)
 
 
 def _segment_numbers(directory: Path) -> list[int]:

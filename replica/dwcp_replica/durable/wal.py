@@ -13,6 +13,7 @@ was lost:
   on it. It is cut off. This is harmless.
 - `tail`: the last record is incomplete after a reboot, or it has wrong bytes. It may have been
   synced, and then damaged by the disk. The end of the log is saved in a separate file and cut off.
+  The same holds for a log that ends before a record that is known to be synced (sync_mark.py).
   The damage is *remembered* in this directory and reported at every start, so that a mute replica
   does not sign again just because it was restarted (epochs.md, Damaged tail). It is forgotten when
   the replica enters an epoch in which it cannot have voted.
@@ -21,8 +22,9 @@ was lost:
   records before the damage can be read, and `append` raises LogDamaged. The caller refuses to
   start, or runs mute without a log.
 
-One case cannot be detected: a disk that confirmed whole records and then lost them, exactly at the
-end of the log. Such a member counts as one of the f faulty ones.
+One case cannot be detected: a disk that loses whole records at the end of the log together with
+their sync mark, or a volume that is put back to an earlier state. Such a member counts as one of
+the f faulty ones.
 
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the lost pages as clean,
 so that the next sync succeeds without the data (PostgreSQL's "fsyncgate", 2018). The next process
@@ -37,8 +39,8 @@ older segments are deleted. Their headers and election certificates are evidence
 archive (archive.py).
 
 Files: `NNNNNNNNNNNNNNNN.seg` (segment.py), `state.json` (boot id, number of the last segment,
-damage), `*.dropped` (bytes that were cut off). A segment gets its final name only after its header
-is on disk. A new segment begins when the last one has reached 64 MiB.
+damage), `synced`, `*.dropped` (bytes that were cut off). A segment gets its final name only after
+its header is on disk. A new segment begins when the last one has reached 64 MiB.
 """
 
 from __future__ import annotations
@@ -74,6 +76,7 @@ from dwcp_replica.durable.segment import (
     SegmentHeader,
     encode_record,
 )
+from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_runtime.files import replace_file, sync_directory
 
 __all__ = ["SEGMENT_BYTES", "Damage", "DamageKind", "Wal", "boot_id", "wal_binding"]
@@ -118,6 +121,7 @@ class Wal:
         self._tail: _Tail | None = None
         self._broken: Exception | None = None
         self._unsynced = False
+        self._mark = SyncMark(directory)
         self._other_bytes = recovered.total_bytes - recovered.end
         if recovered.header is not None:
             fd = os.open(segment_path(directory, recovered.header.segment), os.O_WRONLY)
@@ -187,6 +191,7 @@ class Wal:
             self._note_failed_sync()
             raise self._fail(f"fdatasync failed: {error}") from error
         self._unsynced = False
+        self._mark.write(self._next - 1)
 
     def clear_damage(self) -> None:
         """Forget the damage, because the replica may sign again. Raises DiskFailure."""
@@ -202,6 +207,7 @@ class Wal:
             if self._broken is None:
                 self.sync()
         finally:
+            self._mark.close()
             if self._tail is not None:
                 os.close(self._tail.fd)
                 self._tail = None

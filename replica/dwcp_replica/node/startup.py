@@ -70,6 +70,7 @@ def recover(
     keys = Keys(directory.signer, directory.former_keys, directory.next_signer)
     binding = wal_binding(genesis.cluster_id, directory.first_key)
     wal, records, damage = Wal.open(directory.wal_path, binding=binding)
+    directory.note_log_opened()
     journal: Journal = wal
     writable: Wal | None = wal
     mute = None

@@ -175,6 +175,14 @@ def test_an_unfinished_first_start_is_finished_with_the_same_keys(
     assert {name: (tmp_path / name).read_bytes() for name in kept} == kept
 
 
+def test_a_directory_whose_log_was_emptied_is_refused(tmp_path: Path) -> None:
+    directory = open_directory(tmp_path)
+    directory.note_log_opened()
+    directory.close()
+    with pytest.raises(LostIdentity, match="lost its log"):
+        open_directory(tmp_path)
+
+
 def test_a_directory_that_lost_its_genesis_or_its_log_is_refused(tmp_path: Path) -> None:
     make(tmp_path)
     (tmp_path / "wal" / "0000000000000001.seg").touch()

@@ -18,6 +18,7 @@ from dwcp_replica.consensus.effects import EnteredRecord, Record
 from dwcp_replica.durable import DamageKind, DiskFailure, DiskFull, LogDamaged, Wal
 from dwcp_replica.durable.recovery import STATE, SYNC_FAILED, LogState, store_state
 from dwcp_replica.durable.segment import FRAME_BYTES, HEADER_BYTES
+from dwcp_replica.durable.sync_mark import SYNC_MARK
 from dwcp_replica.durable.wal import boot_id
 from support.durable.logs import (
     BINDING,
@@ -35,6 +36,11 @@ def rebooted(directory: Path) -> None:
     """As if the machine had rebooted since the log was written."""
     state = msgspec.json.decode((directory / STATE).read_bytes(), type=LogState)
     store_state(directory, msgspec.structs.replace(state, boot_id="another boot"))
+
+
+def never_synced(directory: Path) -> None:
+    """As if the process had been killed before it synced its records."""
+    (directory / SYNC_MARK).unlink()
 
 
 def flip(path: Path, position: int, bit: int = 1) -> None:
@@ -88,6 +94,36 @@ def last_record_bytes(items: list[Record]) -> int:
     return FRAME_BYTES + len(msgspec.msgpack.encode(items[-1]))
 
 
+@pytest.mark.parametrize("cut", [1, last_record_bytes(records(4))], ids=["part", "whole record"])
+@pytest.mark.parametrize("is_closed", [False, True], ids=["killed", "stopped"])
+def test_losing_a_synced_record_is_never_harmless(
+    tmp_path: Path, cut: int, is_closed: bool
+) -> None:
+    wal, _, _ = open_wal(tmp_path / "log")
+    wal.append(records(4))
+    wal.sync()
+    if is_closed:
+        wal.close()
+    copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
+    wal.close()
+    os.truncate(segment(copy), segment(copy).stat().st_size - cut)
+    recovered, damage = read(copy)
+    assert recovered == records(3)
+    assert damage is not None
+    assert (damage.kind, damage.harmless) == (DamageKind.TAIL, False)
+    healing, _, remembered = open_wal(copy)
+    assert remembered == damage
+    healing.clear_damage()
+    healing.close()
+    assert read(copy) == (records(3), None)
+
+
+def test_a_damaged_sync_mark_is_ignored(tmp_path: Path) -> None:
+    write(tmp_path, records(4))
+    flip(tmp_path / SYNC_MARK, 0)
+    assert read(tmp_path) == (records(4), None)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_rebooted", [False, True])
 def test_a_truncated_record_is_harmless_only_without_a_reboot(
@@ -95,6 +131,7 @@ def test_a_truncated_record_is_harmless_only_without_a_reboot(
 ) -> None:
     items = records(4)
     write(tmp_path / "log", items)
+    never_synced(tmp_path / "log")
     size = segment(tmp_path / "log").stat().st_size
     last = last_record_bytes(items)
     for cut in range(1, last + FRAME_BYTES + 8):
@@ -250,6 +287,7 @@ def test_a_record_planted_in_a_payload_is_not_mistaken_for_a_real_one(tmp_path: 
     planted = segment(tmp_path / "other").read_bytes()[HEADER_BYTES:]
     directory = tmp_path / "log"
     write(directory, [ENTERED, entry_record(1, planted * 3)])
+    never_synced(directory)
     os.truncate(segment(directory), segment(directory).stat().st_size - 10)
     recovered, damage = read(directory)
     assert recovered == [ENTERED]

@@ -16,6 +16,7 @@ import pytest
 from dwcp.wire.envelope import Reply
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Parameters
+from dwcp_replica.durable.sync_mark import SYNC_MARK
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 
 pytestmark = pytest.mark.processes
@@ -254,6 +255,7 @@ async def test_an_unfinished_write_is_harmless(cluster: Processes) -> None:
         cluster.kill(place)
         segment = _segment(place)
         segment.write_bytes(segment.read_bytes()[:-3])
+        segment.with_name(SYNC_MARK).unlink()  # as if that record had not been synced yet
         cluster.start(place)
         await http.eventually(lambda: http.is_ready(place), what="ready")
         assert await http.metric(place, 'dwcp_wal_damage_total{kind="unfinished"}') == 1

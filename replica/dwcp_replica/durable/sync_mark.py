@@ -1,0 +1,56 @@
+"""The sync mark: a file beside the log that says how many of its records have been synced.
+
+A log that was cut short looks like one whose last write never ended, or like a whole one. The mark
+tells them apart. It is written after each sync, and is not synced itself until the log is closed.
+So it can be too low after a power failure, but it is never too high.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from dwcp_runtime.files import PRIVATE
+
+SYNC_MARK: Final = "synced"
+
+
+def read_sync_mark(directory: Path) -> int:
+    """The number of the last record that is known to be synced, or 0. Raises OSError."""
+    try:
+        data = (directory / SYNC_MARK).read_bytes()
+    except FileNotFoundError:
+        return 0
+    ordinal = int.from_bytes(data[:8], "big")
+    return ordinal if data == _encoded(ordinal) else 0
+
+
+class SyncMark:
+    """Writes the mark. Errors are ignored: the log is valid without it."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / SYNC_MARK
+        self._fd: int | None = None
+
+    def write(self, ordinal: int) -> None:
+        """Note that all records up to this one are synced."""
+        with suppress(OSError):
+            if self._fd is None:
+                self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, PRIVATE)
+            os.pwrite(self._fd, _encoded(ordinal), 0)
+
+    def close(self) -> None:
+        """Sync and close the file."""
+        if self._fd is not None:
+            with suppress(OSError):
+                os.fsync(self._fd)
+            os.close(self._fd)
+            self._fd = None
+
+
+def _encoded(ordinal: int) -> bytes:
+    data = ordinal.to_bytes(8, "big")
+    return data + zlib.crc32(data).to_bytes(4, "big")
