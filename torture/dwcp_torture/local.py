@@ -29,7 +29,7 @@ from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.local.status_file import read_status
-from dwcp_operator.resource.cluster import DWCPCluster
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import is_available
 from dwcp_torture.links import CUT, Links, make_room_for_proxies
 from dwcp_torture.logs import Logs
@@ -91,7 +91,7 @@ class LocalCluster:
         lock.release()
         self._running = asyncio.create_task(self._links.follow(layout))
         until_s = time.monotonic() + START_S_MAX
-        while (status := read_status(layout)) is None or not is_available(status):
+        while (status := read_status(layout)) is None or not _is_whole(status):
             if time.monotonic() > until_s:
                 raise TortureError(f"the cluster did not start within {START_S_MAX:.0f} s")
             await asyncio.sleep(0.1)
@@ -277,3 +277,7 @@ async def _readiness(http: aiohttp.ClientSession, url: str) -> str:
             return "" if response.ok else str((await response.json())["reason"])
     except (aiohttp.ClientError, TimeoutError) as error:
         return f"does not answer ({type(error).__name__})"
+
+
+def _is_whole(status: ClusterStatus) -> bool:
+    return is_available(status) and status.ready_replicas == len(status.members)

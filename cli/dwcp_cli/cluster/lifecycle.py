@@ -250,10 +250,15 @@ def _print_event(line: str) -> None:
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
     from dwcp_operator.local.control import printable
+    from dwcp_operator.status.cluster_status import is_available
 
     show(status.manifest(), _members_table(printable(layout, status)["members"]))
     data = _relative(layout.root)
-    say(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
+    for condition in status.conditions:
+        if (condition.type, condition.status) in (("Available", "False"), ("Degraded", "True")):
+            say(f"Warning: {cell_text(condition.message)}")
+    if is_available(status):
+        say(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
 
 
 def _relative(path: Path) -> Path:
@@ -318,8 +323,10 @@ def status(
 
     View, primary and mode are shown if f+1 members' signed reports agree on them. The supervisor
     asks the members all the time. If it doesn't run, this command asks them itself.
+
+    The exit code is 1 unless the cluster is available, which means that a write would succeed.
     """
-    from dwcp_operator.diagnostics.status import kubernetes_status, local_status
+    from dwcp_operator.diagnostics.status import is_available, kubernetes_status, local_status
 
     data_given = context.get_parameter_source("data_dir") is click.core.ParameterSource.COMMANDLINE
     if cluster is not None and data_given:
@@ -334,10 +341,14 @@ def status(
     if watch:
         with suppress(KeyboardInterrupt):
             _watch_status(read, output)
-    elif output == "table":
-        _print_status(read())
+        return
+    tree = read()
+    if output == "table":
+        _print_status(tree)
     else:
-        click.echo(serialize(read(), output, indent=2))
+        click.echo(serialize(tree, output, indent=2))
+    if not is_available(tree):
+        fail(EXIT_REFUSED, "the cluster is not available: see its conditions")
 
 
 def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:

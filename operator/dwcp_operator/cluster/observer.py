@@ -27,6 +27,12 @@ from dwcp_operator.plan.observation import GenesisSeen, MemberObserved, Observed
 from dwcp_operator.platform import Platform
 
 REASON_BYTES_MAX: Final = 4096
+PATIENCE_S: Final = 1.5
+"""How long an observation waits for a member. A later answer counts in the next observation."""
+LATE_PATIENCE_S: Final = 0.05
+"""The same for a member that was late last time, so that it does not slow down every round."""
+
+_Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 
 
 def utc_now() -> str:
@@ -53,8 +59,17 @@ class Observer:
         self.identities: dict[str, Identity] = {}
         """The verified identities of members that waited when they were last seen."""
         self._silent: dict[str, float] = {}
+        self._asking: dict[str, asyncio.Task[_Shown | str | None]] = {}
+        self._late: set[str] = set()
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
+
+    async def close(self) -> None:
+        """Stop waiting for late answers."""
+        tasks, self._asking = self._asking.values(), {}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     def probe(self, member: str) -> Probe | None:
         """A probe for the member's current address, or None if it has no address."""
@@ -99,7 +114,12 @@ class Observer:
         )
 
     async def _observe_members(self) -> list[MemberObserved]:
-        return await asyncio.gather(*map(self._member, self._members))
+        members = [self._platform.member(name) for name in self._members]
+        running = {member.name for member in members if member.running}
+        self._late &= running
+        for name in self._asking.keys() - running:
+            self._asking.pop(name).cancel()
+        return await asyncio.gather(*map(self._member, members))
 
     # --- epochs ----------------------------------------------------------------------------------
 
@@ -186,18 +206,34 @@ class Observer:
 
     # --- members ---------------------------------------------------------------------------------
 
-    async def _member(self, name: str) -> MemberObserved:
-        member = self._platform.member(name)
+    async def _member(self, member: MemberObserved) -> MemberObserved:
         if not member.running:
             return member
+        name = member.name
+        if name not in self._asking:
+            self._asking[name] = asyncio.create_task(self._answer(name))
+        patience_s = LATE_PATIENCE_S if name in self._late else PATIENCE_S
+        done, _ = await asyncio.wait((self._asking[name],), timeout=patience_s)
+        if not done:
+            self._late.add(name)
+            return member
+        answer = self._asking.pop(name).result()
+        if answer is None:
+            return member
+        self._late.discard(name)
+        if isinstance(answer, str):
+            self.problems[name] = answer
+            return member
+        identity, genesis, report = answer
+        return replace(member, identity=identity, genesis=genesis, report=report)
+
+    async def _answer(self, name: str) -> _Shown | str | None:
+        """What a member shows, or what is wrong with its answer. None if it does not answer."""
         try:
-            identity, genesis, report = await self._ask(name)
+            return await self._ask(name)
         except ProbeError as error:
             why = await self._why_not(name)
-            if why is not None:
-                self.problems[name] = f"{error}{why}"
-            return member
-        return replace(member, identity=identity, genesis=genesis, report=report)
+            return None if why is None else f"{error}{why}"
 
     async def _why_not(self, name: str) -> str | None:
         """A member's own reason for not being ready, or None if it does not answer."""
@@ -213,7 +249,7 @@ class Observer:
             return ""
         return f"; it says: {reason}" if reason else ""
 
-    async def _ask(self, name: str) -> tuple[bytes | None, GenesisSeen | None, Report | None]:
+    async def _ask(self, name: str) -> _Shown:
         """A running member's key, genesis and report. Raises ProbeError."""
         probe, signed, chain = self.probe(name), self._genesis.signed, self._genesis.chain
         if probe is None:

@@ -22,13 +22,14 @@ from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
+from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
-from dwcp_operator.plan.observation import Desired, Observed
+from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.quorum import quorum
+from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
@@ -37,7 +38,7 @@ from dwcp_operator.resource.cluster import (
     KeyRotationStatus,
     MembershipStatus,
 )
-from dwcp_operator.status.cluster_status import cluster_status, is_available
+from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
 from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
@@ -52,6 +53,9 @@ IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
 PROGRESS_S: Final = 10.0
 """How often the status is written if only the members' progress has changed."""
+CHECK_S: Final = 30.0
+"""How often a request is sent to a healthy cluster, to see whether it gets through."""
+CONFIRM_S: Final = 0.1
 LAST_SEEN_S: Final = 60.0
 """How often the status is written just to show that members still answer."""
 LONG_WAITS: Final = frozenset({WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH})
@@ -71,6 +75,7 @@ class Reconciler:
         metrics: OperatorMetrics,
         *,
         progress_s: float = PROGRESS_S,
+        check_s: float = CHECK_S,
     ) -> None:
         self._platform = platform
         self._metrics = metrics
@@ -81,6 +86,7 @@ class Reconciler:
         self._agreed = AgreedSettings(
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
         )
+        self._check = RequestCheck(self._executor.clients.connect_administrator, check_s)
         self._read_at = 0.0
         self._stale = True
         self._written_at = time.monotonic()
@@ -99,6 +105,8 @@ class Reconciler:
     async def close(self) -> None:
         """Cancel background work."""
         await self._agreed.close()
+        await self._check.close()
+        await self._observer.close()
 
     async def round(self) -> float | None:
         """Run one round. Returns the seconds until the next, or None if the resource is gone.
@@ -138,6 +146,7 @@ class Reconciler:
         if acts and not full:
             return await self._round(full=True)
         self._settled = not seen.steps
+        self._check_requests(seen)
         paused = seen.desired.paused
         if full and not paused:
             await self._executor.round(seen, target)
@@ -147,7 +156,7 @@ class Reconciler:
             self._stale = self._stale or again
         state = self._platform.state
         documents, before = state.cluster.spec.documents, state.status
-        ready = self._genesis.published and before is not None and is_available(before)
+        ready = self._genesis.published and has_quorum(before)
         if documents is not None and ready and not paused:
             self._agreed.want(documents.settings())
         trouble = self._lasting_trouble()
@@ -181,7 +190,17 @@ class Reconciler:
         observed = with_failing(
             await self._observer.observe(), self._platform.state.status, utc_now(), watched_s
         )
+        # A new operator keeps the last verdict until its own first request has a result.
+        before = RequestResult() if is_available(self._platform.state.status) else None
+        observed = replace(observed, request=self._check.result or before)
         return situation(wanted, observed, plan(wanted, observed))
+
+    def _check_requests(self, seen: Situation) -> None:
+        """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
+        if seen.begun and len(seen.good) >= quorum(seen.n):
+            ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
+            timeout_ms = self._platform.state.cluster.spec.request_timeout_ms
+            self._check.start_if_due(timeout_ms, is_urgent=ill > faulty_max(seen.n))
 
     def _wanted(self, target: Rollout) -> Desired:
         cluster, chain = self._platform.state.cluster, self._genesis.chain
@@ -196,13 +215,21 @@ class Reconciler:
         if not await self._read():
             return None
         target = rollout(self._platform.state.cluster, self._platform.state.status)
-        return self._status(await self._observe_and_plan(target), target)
+        try:
+            seen = await self._observe_and_plan(target)
+            self._check_requests(seen)
+            await self._check.wait()
+            observed = replace(seen.observed, request=self._check.result)
+            return self._status(replace(seen, observed=observed), target)
+        finally:
+            await self.close()
 
     async def observe(self) -> tuple[Observed, RecordChain] | None:
         """The planner's input and the verified records, for a preview. None without a genesis."""
         if not await self._read() or self._genesis.chain is None:
             return None
         observed = await self._observer.observe()
+        await self._observer.close()
         status = self._platform.state.status
         return with_failing(observed, status, utc_now(), math.inf), self._genesis.chain
 
@@ -211,6 +238,8 @@ class Reconciler:
         if self._failed_rounds:
             return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), RESYNC_S))
         if self._unconfirmed:
+            return CONFIRM_S
+        if self._quorum_since is not None and self._check.result is None:
             return BUSY_S
         return IDLE_S if all(_is_long_wait(step) for step in steps) else BUSY_S
 
@@ -225,6 +254,8 @@ class Reconciler:
         if self._unconfirmed:
             return
         votes = len(seen.good) >= quorum(seen.n)
+        if not votes:
+            await self._check.close()  # its result says nothing about the next quorum
         if votes and self._quorum_since is None:
             self._stale = True  # clients and their rights can be brought up to date from now on
         self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None

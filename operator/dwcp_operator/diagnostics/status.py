@@ -5,12 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
+from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import psutil
 
 from dwcp_operator.admin.errors import AdminError, NoClusterError
+
+LOCAL_AGE_S_MAX: Final = 2.5
+"""A supervisor touches its status after every round, and a round takes up to 2 s."""
+KUBERNETES_AGE_S_MAX: Final = 300
+"""The operator writes the status at least once a minute."""
+
+
+def is_available(status: dict[str, Any]) -> bool:
+    """True if a status says that the cluster accepts writes."""
+    return any(c["type"] == "Available" and c["status"] == "True" for c in status["conditions"])
 
 
 def local_status(data_dir: Path) -> dict[str, Any]:
@@ -39,7 +51,7 @@ def saved_status(data_dir: Path) -> dict[str, Any]:
 
 
 def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
-    """The saved status. None if no supervisor runs, or if it has just started.
+    """The saved status. None if no supervisor runs, or if it has just started or hangs.
 
     The supervisor writes every change at once, and progress each second. Reading that takes a third
     of the time of asking the members.
@@ -47,6 +59,8 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     try:
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
         status = saved_status(data_dir)
+        if abs(time.time() - (data_dir / "status.json").stat().st_mtime) > LOCAL_AGE_S_MAX:
+            return None
         started = psutil.Process(supervisor["pid"]).create_time()
     except (OSError, ValueError, psutil.Error):
         return None
@@ -80,10 +94,25 @@ def kubernetes_status(cluster: str, namespace: str) -> dict[str, Any]:
         "cluster": cluster,
         "namespace": namespace,
         **{k: status.get(k) for k in ("mode", "epoch", "view", "primary")},
-        "conditions": [],
         **status,
+        "conditions": _unless_stale(status.get("conditions", []), members),
         "members": members,
     }
+
+
+def _unless_stale(
+    conditions: list[dict[str, Any]], members: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """The conditions. Available is unknown if the operator has stopped updating them."""
+    last = max((m["lastSeen"] for m in members if m.get("lastSeen")), default=None)
+    if (
+        last is None
+        or time.time() - datetime.fromisoformat(last).timestamp() < KUBERNETES_AGE_S_MAX
+    ):
+        return conditions
+    message = f"the operator has not updated the status since {last}: check that it runs"
+    stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
+    return [c | stale if c["type"] == "Available" else c for c in conditions]
 
 
 def _kubernetes_configuration() -> Any:

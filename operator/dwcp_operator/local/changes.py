@@ -16,6 +16,7 @@ from dwcp_operator.local import control, manifest_edits
 from dwcp_operator.local.errors import RefusedChangeError
 from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.status.cluster_status import has_quorum
 
 
 class NotAMemberError(RefusedChangeError):
@@ -46,7 +47,7 @@ async def request_member_change(layout: Layout, remove: Sequence[str], differenc
     _check_members(status, remove)
     available = next(c for c in status.conditions if c.type == "Available")
     # A saved change would be carried out whenever the quorum returns, long after the timeout.
-    if available.status != "True":
+    if not has_quorum(status):
         raise NoQuorumError(f"the members cannot agree on a change: {available.message}")
     replicas = len(status.members) + difference
     return manifest_edits.edit(layout, manifest_edits.remove_members(remove, replicas))

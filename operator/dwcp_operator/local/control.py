@@ -40,13 +40,16 @@ from dwcp_operator.local.processes import (
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_operator.status.cluster_status import is_available
+from dwcp_operator.status.cluster_status import available_reason, has_quorum
+from dwcp_operator.status.conditions import Reason
 from dwcp_runtime.files import PUBLIC, replace_file
 
 DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
 POLL_S: Final = 0.05
 PROGRESS_S: Final = 3.0
+STRAGGLERS_S: Final = 10.0
+"""How long a start waits for the last members, once the others serve."""
 
 Emit = Callable[[str], None]
 
@@ -139,6 +142,52 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
 # --- up --------------------------------------------------------------------------------------
 
 
+class _Start:
+    """Decides when a start is complete, and describes one that is not."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.deadline = time.monotonic() + timeout_s
+        self._timeout_s = timeout_s
+        self._stragglers_until: float | None = None
+        self._status: ClusterStatus | None = None
+
+    def is_complete(self, status: ClusterStatus | None) -> bool:
+        """True if the cluster serves, and all members are ready or have had their time."""
+        self._status = status
+        if status is None or available_reason(status) not in _SERVING:
+            return False
+        now = time.monotonic()
+        if self._stragglers_until is None:
+            self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
+        return status.ready_replicas == len(status.members) or now >= self._stragglers_until
+
+    def progress(self) -> str:
+        """Describe which members the start is waiting for, and how much time is left."""
+        status, left_s = self._status, max(0, self.deadline - time.monotonic())
+        line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
+        line += f" ({left_s:.0f} s left)"
+        if status is None or not status.members:
+            return line
+        missing = [member.name for member in status.members if not member.ready]
+        line += f": {status.ready_replicas} of {len(status.members)} members are ready"
+        return f"{line}; not ready: {', '.join(missing)}" if missing else line
+
+    def too_slow(self, layout: Layout) -> str:
+        """Describe the timeout, and what happens to the cluster."""
+        what = f"the cluster was not available within {self._timeout_s:g} s"
+        if _is_new(layout):
+            return f"{what} and was stopped"
+        return f"{what}. It keeps running: see `dwcp status --data {layout.root}`"
+
+
+_SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
+
+
+def _is_new(layout: Layout) -> bool:
+    """True for a cluster that has never run. Any other may be serving reads, or catching up."""
+    return not layout.genesis.exists()
+
+
 async def run_here(
     layout: Layout,
     *,
@@ -148,15 +197,14 @@ async def run_here(
     allow_strategies: bool,
     gateway_port: int | None = None,
 ) -> None:
-    """Supervise in this process until a signal. Raises StartFailedError after `timeout_s`."""
-    available = asyncio.Event()
-    deadline = time.monotonic() + timeout_s
-    latest: ClusterStatus | None = None
+    """Supervise in this process until a signal.
+
+    Raises StartFailedError if a new cluster does not start within `timeout_s`.
+    """
+    available, start = asyncio.Event(), _Start(timeout_s)
 
     def on_status(status: ClusterStatus) -> None:
-        nonlocal latest
-        latest = status
-        if is_available(status) and not available.is_set():
+        if not available.is_set() and start.is_complete(status):
             available.set()
             on_available(status)
 
@@ -178,17 +226,21 @@ async def run_here(
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
     try:
-        while (left_s := deadline - time.monotonic()) > 0:
+        while (left_s := start.deadline - time.monotonic()) > 0:
             done, _ = await asyncio.wait(
                 {run, waits}, timeout=min(left_s, PROGRESS_S), return_when=asyncio.FIRST_COMPLETED
             )
             if done or available.is_set():
                 break
-            emit(_progress(latest, deadline))
+            emit(start.progress())
         if not available.is_set() and not run.done():
-            supervisor.stop()
-            await run
-            raise StartFailedError(_with_logs(layout, _too_slow(timeout_s), supervisor=False))
+            problem = _with_logs(layout, start.too_slow(layout), supervisor=False)
+            if _is_new(layout):
+                supervisor.stop()
+                await run
+                raise StartFailedError(problem)
+            for line in problem.splitlines():
+                emit(line)
         await run
     finally:
         waits.cancel()
@@ -226,23 +278,24 @@ def wait_available(
     timeout_s: float,
     emit: Emit = lambda _: None,
 ) -> ClusterStatus:
-    """Wait until the cluster is available, or else stop it. Raises StartFailedError."""
-    deadline = time.monotonic() + timeout_s
-    report_at = time.monotonic() + PROGRESS_S
-    while time.monotonic() < deadline:
+    """Wait until the cluster serves. Raises StartFailedError, and then stops a new cluster."""
+    start, report_at = _Start(timeout_s), time.monotonic() + PROGRESS_S
+    while time.monotonic() < start.deadline:
         status = read_status(layout)
-        if status is not None and is_available(status):
+        if start.is_complete(status) and status is not None:
             return status
         if time.monotonic() >= report_at:
             report_at = time.monotonic() + PROGRESS_S
-            emit(_progress(status, deadline))
+            emit(start.progress())
         if supervisor.poll() is not None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
-    supervisor.terminate()  # `down` cannot find a supervisor that is still starting
-    down(layout)
-    supervisor.wait()
-    raise StartFailedError(_with_logs(layout, _too_slow(timeout_s), supervisor=True))
+    problem = start.too_slow(layout)
+    if _is_new(layout):
+        supervisor.terminate()  # `down` cannot find a supervisor that is still starting
+        down(layout)
+        supervisor.wait()
+    raise StartFailedError(_with_logs(layout, problem, supervisor=True))
 
 
 def wait_gateway(layout: Layout, port: int) -> bool:
@@ -255,20 +308,6 @@ def wait_gateway(layout: Layout, port: int) -> bool:
             return True
         time.sleep(POLL_S)
     return False
-
-
-def _progress(status: ClusterStatus | None, deadline: float) -> str:
-    """Describe which members the start is waiting for, and how much time is left."""
-    line = f"waiting for a quorum ({max(0, deadline - time.monotonic()):.0f} s left)"
-    if status is None or not status.members:
-        return line
-    missing = [member.name for member in status.members if not member.ready]
-    line += f": {len(status.members) - len(missing)} of {len(status.members)} members are ready"
-    return f"{line}; not ready: {', '.join(missing)}" if missing else line
-
-
-def _too_slow(timeout_s: float) -> str:
-    return f"the cluster was not available within {timeout_s:g} s and was stopped"
 
 
 def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -26,6 +27,7 @@ from dwcp_runtime.files import replace_file
 
 BUSY_POLL_S: Final = 0.1
 IDLE_POLL_S: Final = 0.5
+CHECK_S: Final = 10.0
 WRITE_S: Final = 1.0
 """The status is written this often if only the members' progress has changed."""
 
@@ -84,12 +86,16 @@ class Supervisor:
             self._layout.supervisor_file.unlink(missing_ok=True)
 
     async def _reconcile(self, http: aiohttp.ClientSession) -> None:
-        reconciler = Reconciler(self._platform, http, OperatorMetrics(), progress_s=WRITE_S)
+        reconciler = Reconciler(
+            self._platform, http, OperatorMetrics(), progress_s=WRITE_S, check_s=CHECK_S
+        )
         try:
             while not self._stop.is_set():
                 if self._platform.has_changed():
                     reconciler.touch()
                 delay_s = await reconciler.round()
+                with suppress(OSError):  # shows `dwcp status` that the status is still current
+                    os.utime(self._layout.status)
                 self._platform.note_ready()
                 self._gateway.ensure_running(self._platform.gateway_variables)
                 if (status := self._platform.status) is not None:

@@ -1,6 +1,6 @@
 """Decides which members must leave, and why.
 
-A member leaves at once if its volume is gone, if it is proven to lie, or if the user asks for it.
+A member leaves at once if its volume or log is lost, if it is proven to lie, or if the user asks.
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
 quorum of the others: without one, a failed member cannot be distinguished from one that is only
 unreachable. If all are healthy, members whose volumes have the wrong StorageClass are replaced one
@@ -27,6 +27,7 @@ class DepartureReason(StrEnum):
     """Why a member leaves."""
 
     VOLUME_LOST = "its volume is lost"
+    LOG_DAMAGED = "its log is damaged"
     LIES = "it is proven to lie"
     REQUESTED = "its removal was requested"
     FAILING = "it has not voted, or has lagged, for longer than spec.replaceAfter"
@@ -56,6 +57,8 @@ def leaving(
     for member in members:
         if member.volume is Volume.ABSENT:
             reasons[member.name] = DepartureReason.VOLUME_LOST
+        elif may_time_out and member.has_lost_its_log:  # its own word harms only itself
+            reasons[member.name] = DepartureReason.LOG_DAMAGED
         elif member.name in agreed.faulty:
             reasons[member.name] = DepartureReason.LIES
         elif member.name in desired.removals:

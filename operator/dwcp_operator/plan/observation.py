@@ -235,6 +235,22 @@ class MemberObserved:
         """Whether the member runs, and its signed report says that it votes."""
         return self.running and self.report is not None and self.report.ready
 
+    @property
+    def has_lost_its_log(self) -> bool:
+        """Whether the member reports damage after which it can never vote again."""
+        return self.report is not None and self.report.mute == "damaged middle"
+
+
+@dataclass(frozen=True, slots=True)
+class RequestResult:
+    """What became of a request that the operator sent through the log.
+
+    `problem` says why it did not get through. `is_full` means that the store refuses writes.
+    """
+
+    problem: str | None = None
+    is_full: bool = False
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observed:
@@ -242,6 +258,7 @@ class Observed:
 
     `source` is the state of the backup server during a restore. `joining` are future members, whose
     reports count only for themselves. `former` are removed members that still have a process.
+    `request` is None until the operator's first request since the quorum formed has a result.
     """
 
     keys: bool = False
@@ -251,6 +268,7 @@ class Observed:
     membership: Membership | None = None
     joining: tuple[MemberObserved, ...] = ()
     former: tuple[str, ...] = ()
+    request: RequestResult | None = None
 
     def member(self, name: str) -> MemberObserved:
         """The member with this name; one without volume and process when it is not listed."""

@@ -14,11 +14,12 @@ from dwcp_operator.resource.cluster import (
     UpgradeStatus,
 )
 from dwcp_operator.resource.modes import ModeChangeStatus
-from dwcp_operator.status.conditions import Situation, conditions, summary
+from dwcp_operator.status.conditions import Reason, Situation, conditions, summary
 from dwcp_operator.status.mode_reason import mode_reason, switch_status
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
 MODE_CHANGES_MAX = 5
+_WITH_QUORUM = (Reason.REQUESTS_SUCCEED, Reason.REQUESTS_FAIL, Reason.CHECKING, Reason.STORE_FULL)
 Mode = Literal["Datacenter", "Hybrid", "Internet"]
 
 
@@ -98,11 +99,20 @@ def _role(mode: str | None, *, leads: bool) -> Literal["primary", "backup", "lea
     return "primary" if leads else "backup"
 
 
+def available_reason(status: ClusterStatus | None) -> str | None:
+    """The reason of the condition Available, or None if there is none."""
+    shown = status.conditions if status is not None else ()
+    return next((c.reason for c in shown if c.type == "Available"), None)
+
+
+def has_quorum(status: ClusterStatus | None) -> bool:
+    """True if a quorum votes. Writes may still fail."""
+    return available_reason(status) in _WITH_QUORUM
+
+
 def is_available(status: ClusterStatus | None) -> bool:
-    """True when the condition Available holds and every member is ready."""
-    if status is None or status.ready_replicas < status.replicas:
-        return False
-    return any(c.type == "Available" and c.status == "True" for c in status.conditions)
+    """True if the condition Available holds."""
+    return available_reason(status) == Reason.REQUESTS_SUCCEED
 
 
 def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatus:

@@ -19,7 +19,7 @@ from dwcp_operator.plan.agreement import (
     good_members,
     verified_reports,
 )
-from dwcp_operator.plan.observation import Desired, Observed
+from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor
 from dwcp_operator.resource.cluster import Condition, ConditionType
@@ -33,7 +33,10 @@ Status = Literal["True", "False", "Unknown"]
 class Reason(StrEnum):
     """Every reason a condition may have, besides the planner's WaitReason."""
 
-    QUORUM_VOTES = "QuorumVotes"
+    REQUESTS_SUCCEED = "RequestsSucceed"
+    REQUESTS_FAIL = "RequestsFail"
+    CHECKING = "Checking"
+    STORE_FULL = "StoreFull"
     QUORUM_LOST = "QuorumLost"
     NO_SPARE = "NoSpareMember"
     SPARE = "SpareMembers"
@@ -142,6 +145,8 @@ def summary(seen: Situation) -> str:
         return "Hibernating" if down < seen.n else "Hibernated"
     if len(seen.good) < quorum(seen.n):
         return f"No quorum: {len(seen.good)} of {seen.n} members vote"
+    if (request := seen.observed.request) != RequestResult():
+        return "Starting" if request is None else "Full" if request.is_full else "Requests fail"
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
     if down:
@@ -175,13 +180,24 @@ def _available(seen: Situation) -> Verdict:
     if not seen.begun:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
     if seen.agreed.view is not None and len(seen.good) >= need:
-        return "True", Reason.QUORUM_VOTES, f"{votes} in view {seen.agreed.view}; {need} are enough"
+        return _accepts_writes(seen.observed.request, f"{votes} in view {seen.agreed.view}")
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
     what = (
         f"{votes}, {need} are needed: see members; docs/how-to/backup.md says what to do when they"
     )
     return "False", Reason.QUORUM_LOST, f"{what} are permanently lost"
+
+
+def _accepts_writes(request: RequestResult | None, votes: str) -> Verdict:
+    if request is None:
+        return "False", Reason.CHECKING, f"{votes}, and a first request is under way"
+    if request.problem is not None:
+        return "False", Reason.REQUESTS_FAIL, f"{votes}, but a request failed: {request.problem}"
+    if request.is_full:
+        advice = "delete keys, or enlarge the volumes and the quota"
+        return "False", Reason.STORE_FULL, f"{votes}, but the store is full (NOSPACE): {advice}"
+    return "True", Reason.REQUESTS_SUCCEED, f"{votes}, and requests get through"
 
 
 _HIBERNATED = "spec.hibernate is true: the members are stopped, and their volumes are kept"
@@ -234,6 +250,8 @@ def _degraded(seen: Situation) -> Verdict:
                 f"{member.name} signs nothing ({member.report.mute}): it learns and answers, and "
                 f"counts as one of the {faulty_max(seen.n)} that may fail"
             )
+            if member.has_lost_its_log:
+                message += ". Its log cannot be repaired, so it is replaced while a quorum votes"
             return "True", Reason.MEMBER_MUTE, message
     missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
     if seen.desired.rolling.failed is not None:

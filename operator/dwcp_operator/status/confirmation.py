@@ -9,6 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.status.cluster_status import available_reason, has_quorum
+from dwcp_operator.status.conditions import Reason
 
 CONFIRMATIONS: Final = 3
 """A lost quorum is reported after this many consecutive observations."""
@@ -22,13 +24,6 @@ class QuorumLossFilter:
 
     def is_unconfirmed(self, before: ClusterStatus | None, after: ClusterStatus) -> bool:
         """True if `after` reports a lost quorum that too few observations have confirmed."""
-        was = None if before is None else _available(before)
-        now = _available(after)
-        lost = was == ("True", "QuorumVotes") and now == ("False", "QuorumLost")
+        lost = has_quorum(before) and available_reason(after) == Reason.QUORUM_LOST
         self._misses = self._misses + 1 if lost else 0
         return lost and self._misses < CONFIRMATIONS
-
-
-def _available(status: ClusterStatus) -> tuple[str, str] | None:
-    condition = next((c for c in status.conditions if c.type == "Available"), None)
-    return None if condition is None else (condition.status, condition.reason)

@@ -16,6 +16,7 @@ from dwcp_operator.plan.departures import is_caught_up_voter
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
 
 GRACE_S: Final = 60.0
@@ -44,7 +45,8 @@ def _lost_for_s(before: ClusterStatus | None, now: str) -> float:
     available = [
         c for c in (before.conditions if before is not None else ()) if c.type == "Available"
     ]
-    since = next((c.last_transition_time for c in available if c.status == "False"), now)
+    lost = [c for c in available if c.status == "False" and not has_quorum(before)]
+    since = lost[0].last_transition_time if lost else now
     return _seconds_between(since, now)
 
 

@@ -173,7 +173,12 @@ RESOURCE = {
             "ofANewerOperator": 1,
         },
         "conditions": [
-            {"type": "Available", "status": "True", "reason": "QuorumVotes", "message": "4 of 4"}
+            {
+                "type": "Available",
+                "status": "True",
+                "reason": "RequestsSucceed",
+                "message": "4 of 4",
+            }
         ],
     },
 }

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import time
 import urllib.request
+from itertools import takewhile
 from pathlib import Path
 
 import click
@@ -249,14 +250,19 @@ def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: L
     (cluster.root / "status.json").write_bytes(available)
     for i in (1, 2):
         shutil.rmtree(cluster.root / "members" / f"quickstart-{i}")
-    failed = cluster.dwcp("up", "--timeout", "2s")
-    assert failed.returncode == 1
-    assert "waiting for a quorum" in failed.stdout
-    assert "Available. Try" not in failed.stdout
+    command = [*cluster.command, "up", "--timeout", "2s", "--data", str(cluster.root)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
+        assert running.stdout is not None
+        lines = "".join(takewhile(lambda line: "It keeps running" not in line, running.stdout))
+        assert running.poll() is None
+        running.terminate()
+        running.communicate()
+    assert "waiting for a quorum" in lines
+    assert "Available. Try" not in lines
 
 
 @pytest.mark.slow
-def test_a_start_that_times_out_leaves_nothing_running(cluster: Local) -> None:
+def test_a_new_cluster_that_does_not_start_in_time_leaves_nothing_running(cluster: Local) -> None:
     failed = cluster.dwcp("up", "-f", str(MANIFEST), "--detach", "--timeout", "1ms")
     assert failed.returncode == 1
     assert "was not available within 0.001 s" in failed.stderr
@@ -281,7 +287,9 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
     assert "quickstart-1 stopped (exit code 78)" in str(failed.value)
     assert "lost-identity" in str(failed.value)
     assert re.search(r"\d s left.*not ready: .*quickstart-1, quickstart-2", progress[-1])
-    assert set(cluster.pids().values()) == {None}, "what was started is stopped"
+    assert cluster.pids()["quickstart-0"] is not None, "the members that can serve reads stay up"
+    cluster.here("down")
+    supervisor.wait()
 
 
 def test_an_event_cannot_control_the_terminal() -> None:

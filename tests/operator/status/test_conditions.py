@@ -15,6 +15,7 @@ from dwcp_operator.plan.observation import (
     ModeRule,
     Observed,
     Report,
+    RequestResult,
     Rolling,
     SwitchSeen,
     Volume,
@@ -61,6 +62,7 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
     return Observed(
         keys=True,
         genesis=GENESIS if begun else None,
+        request=RequestResult(),
         members=tuple(
             MemberObserved(
                 name=name,
@@ -82,7 +84,7 @@ def verdicts(seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
 
 def test_a_healthy_cluster_has_healthy_conditions() -> None:
     assert verdicts(observed(*[report()] * 4)) == {
-        "Available": ("True", "QuorumVotes"),
+        "Available": ("True", "RequestsSucceed"),
         "Progressing": ("False", "Settled"),
         "Degraded": ("False", "AllMembersReady"),
         "QuorumAtRisk": ("False", "SpareMembers"),
@@ -98,7 +100,7 @@ def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
     seen = replace(seen, members=seen.members[:3])
     computed = conditions(situation(Desired(cluster="demo", members=names), seen, ()), 3, (), NOW)
     by_type = {c.type: (c.status, c.reason, c.message) for c in computed}
-    assert by_type["Available"][:2] == ("True", "QuorumVotes")
+    assert by_type["Available"][:2] == ("True", "RequestsSucceed")
     assert by_type["QuorumAtRisk"][:2] == ("True", "NoSpareMember")
     assert by_type["ByzantineFault"][:2] == ("False", "NoLiesTolerated")
     assert "no lies are tolerated" in by_type["ByzantineFault"][2]
@@ -107,7 +109,7 @@ def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
 def test_with_one_member_down_the_cluster_is_available_and_degraded() -> None:
     steps = (WaitFor(WaitReason.BACK_OFF, ("demo-3",), 1000),)
     verdict = verdicts(observed(report(), report(), report(), None), *steps)
-    assert verdict["Available"] == ("True", "QuorumVotes")
+    assert verdict["Available"] == ("True", "RequestsSucceed")
     assert verdict["Progressing"] == ("True", "BackingOff")
     assert verdict["Degraded"] == ("True", "MembersNotReady")
     assert verdict["QuorumAtRisk"] == ("True", "NoSpareMember")
@@ -152,7 +154,7 @@ def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
     assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (0, 1, "demo-0", "Internet")
     assert agreed.final_index == 120
     verdict = verdicts(observed(report(), report(), report(), lie))
-    assert verdict["Available"] == ("True", "QuorumVotes")
+    assert verdict["Available"] == ("True", "RequestsSucceed")
     assert verdict["QuorumAtRisk"] == ("True", "NoSpareMember")
 
 
@@ -465,3 +467,20 @@ def test_progress_shows_as_long_as_its_step_is_planned(step: Step, reason: str) 
 def test_the_reference_explains_every_reason() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
     assert [reason for reason in (*Reason, *WaitReason) if f"`{reason}`" not in page] == []
+
+
+@pytest.mark.parametrize(
+    ("request_result", "reason", "words"),
+    [
+        (None, "Checking", "Starting"),
+        (RequestResult(problem="it got no answer"), "RequestsFail", "Requests fail"),
+        (RequestResult(is_full=True), "StoreFull", "Full"),
+    ],
+)
+def test_votes_alone_do_not_make_a_cluster_available(
+    request_result: RequestResult | None, reason: str, words: str
+) -> None:
+    seen = situation(DESIRED, replace(observed(*[report()] * 4), request=request_result), ())
+    available = conditions(seen, 3, (), NOW)[0]
+    assert (available.type, available.status, available.reason) == ("Available", "False", reason)
+    assert summary(seen) == words

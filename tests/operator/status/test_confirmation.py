@@ -16,7 +16,7 @@ def status(verdict: str, reason: str) -> ClusterStatus:
     return ClusterStatus(conditions=(available,))
 
 
-THERE, LOST = status("True", "QuorumVotes"), status("False", "QuorumLost")
+THERE, LOST = status("True", "RequestsSucceed"), status("False", "QuorumLost")
 
 
 def test_a_briefly_missing_quorum_is_not_reported_as_lost() -> None:

@@ -58,14 +58,14 @@ class Local:
         return CliRunner().invoke(dwcp, words, catch_exceptions=False)
 
     def status(self) -> dict[str, Any]:
-        tree: dict[str, Any] = json.loads(self.here("status", "-o", "json"))
+        tree: dict[str, Any] = json.loads(self._invoke("status", "-o", "json").stdout)
         return tree
 
     def names(self) -> list[str]:
         return [member["name"] for member in self.status()["members"]]
 
     def start(self, manifest: Path = MANIFEST) -> None:
-        """Start the members, and wait for all of them: `dwcp up` waits only for a quorum."""
+        """Start the members, and wait until the cluster has settled."""
         self.ok("up", "-f", str(manifest), "--detach")
         self.settle()
 

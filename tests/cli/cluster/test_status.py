@@ -1,0 +1,74 @@
+"""`dwcp status` and `dwcp up` on clusters whose members are frozen or damaged."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from dwcp_operator.local.layout import Layout, read_supervisor
+from support.cli.local import Local
+
+pytestmark = pytest.mark.processes
+
+
+@contextmanager
+def frozen(*pids: int | None) -> Iterator[None]:
+    with ExitStack() as stack:
+        for pid in pids:
+            assert pid is not None
+            os.kill(pid, signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
+        yield
+
+
+def wait_for_reason(local: Local, reason: str) -> float:
+    """Wait until Available has this reason, and return the seconds that it took."""
+    began = time.monotonic()
+    local.wait(reason, lambda: local.condition("Available")["reason"] == reason)
+    return time.monotonic() - began
+
+
+def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -> None:
+    wait_for_reason(shared, "RequestsSucceed")
+    with frozen(*list(shared.pids().values())[:2]):
+        assert wait_for_reason(shared, "QuorumLost") < 8, "3 s, with room for a busy machine"
+        assert "not available" in shared.refused("status")
+    wait_for_reason(shared, "RequestsSucceed")
+    assert "requests get through" in shared.here("status")
+
+
+@pytest.mark.slow
+def test_the_status_of_a_frozen_supervisor_is_not_believed(shared: Local) -> None:
+    wait_for_reason(shared, "RequestsSucceed")
+    supervisor = read_supervisor(Layout(shared.root))
+    assert supervisor is not None
+    with frozen(supervisor.pid, *list(shared.pids().values())[:2]):
+        wait_for_reason(shared, "QuorumLost")
+    wait_for_reason(shared, "RequestsSucceed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["flipped", "cut"])
+def test_a_cluster_with_a_damaged_log_stays_up_and_heals(cluster: Local, damage: str) -> None:
+    cluster.start()
+    cluster.here("put", "account", "balance=1000000")
+    cluster.here("put", "other", "key")
+    cluster.here("down")
+    [segment] = (cluster.root / "members" / "quickstart-1" / "wal").glob("*.seg")
+    data = segment.read_bytes()
+    flipped = data.replace(b"balance=1", b"balance=9")
+    segment.write_bytes(flipped if damage == "flipped" else data[: len(data) // 2])
+
+    assert "Available" in cluster.ok("up", "--detach")
+    assert "damage" in (cluster.root / "logs" / "quickstart-1.log").read_text()
+    if damage == "flipped":
+        cluster.wait("it is replaced", lambda: "its log is damaged" in cluster.log())
+    cluster.settle()
+    assert cluster.status()["epoch"] > 0, "it must not vote again in the same epoch"
+    assert ("quickstart-1" in cluster.names()) == (damage == "cut")
+    assert "balance=1000000" in cluster.here("get", "account")
