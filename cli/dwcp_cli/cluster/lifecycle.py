@@ -28,7 +28,7 @@ from dwcp_cli.common.options import KUBERNETES_OPTIONS, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
-    from dwcp_operator.local.layout import Layout, Lock
+    from dwcp_operator.local.layout import Layout, Lock, Update
     from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
@@ -98,6 +98,9 @@ _data_option = data_option(type=click.Path(path_type=Path))
 @_data_option
 @click.option("--detach", is_flag=True, help="Leave the supervisor running in the background.")
 @click.option(
+    "--dry-run", is_flag=True, help="Only check the manifest, and show what would change."
+)
+@click.option(
     "--timeout",
     "timeout_s",
     type=_Seconds(),
@@ -122,11 +125,15 @@ def up(
     data_dir: Path,
     *,
     detach: bool,
+    dry_run: bool,
     timeout_s: float,
     gateway_port: int | None,
     allow_test_strategies: bool,
 ) -> None:
     """Start a local cluster, or apply a changed manifest to it.
+
+    It applies what you have changed in the manifest since you last applied it. What commands such
+    as `dwcp scale` or `dwcp admin client add` have changed stays.
 
     In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
     """
@@ -135,9 +142,14 @@ def up(
 
     # With --data, a missing directory is more likely a typo or a disk that is not mounted.
     source = click.get_current_context().get_parameter_source("data_dir")
-    if file is None and source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
-        say(f"Creating a cluster with four members in {data_dir}.")
+    is_default = file is None and source is click.core.ParameterSource.DEFAULT
+    if is_default and not data_dir.exists():
         file = DEFAULT_MANIFEST
+    if dry_run:
+        _preview(file, data_dir)
+        return
+    if is_default and file is not None:
+        say(f"Creating a cluster with four members in {data_dir}.")
     try:
         layout, lock = _prepare(file, data_dir)
     except AlreadyRunningError as running:
@@ -172,7 +184,7 @@ def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
     from dwcp_operator.local.ports import NoFreePortsError
 
     try:
-        return prepare(data_dir, _load_manifest(file, data_dir))
+        return prepare(data_dir, _load_manifest(file, data_dir), _announce)
     except AlreadyRunningError:
         raise
     except (LocalError, NoFreePortsError) as error:
@@ -187,10 +199,35 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
 
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
-        generation = apply(layout, _load_manifest(file, data_dir))
+        generation = apply(layout, _load_manifest(file, data_dir), _announce)
         with if_interrupted(CHANGE_CONTINUES):
             status = follow(layout, generation, timeout_s, _print_event)
-    show(status.manifest(), f"The cluster runs as {file} asks. {status.mode_reason}.")
+    show(status.manifest(), f"{file} is applied. {status.mode_reason}.")
+
+
+def _preview(file: Path | None, data_dir: Path) -> None:
+    """Show what `up` would do."""
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout, Update, check_new, preview
+
+    layout, wanted = Layout(data_dir.absolute()), _load_manifest(file, data_dir)
+    with exit_on(EXIT_REFUSED, LocalError):
+        if layout.cluster_file.exists():
+            update = preview(layout, wanted)
+        else:
+            check_new(data_dir, wanted)
+            new = f"a cluster with {wanted.spec.replicas} members is created in {data_dir}"
+            update = Update(wanted, [new], [])
+    _announce(update)
+    ending = "This was a dry run." if update.changes else "Nothing would change."
+    show({"changes": update.changes, "kept": update.kept}, ending)
+
+
+def _announce(update: Update) -> None:
+    for change in update.changes:
+        say(f"Change: {cell_text(change)}")
+    if update.kept:
+        say(f"Kept as a command has set it: {', '.join(update.kept)}")
 
 
 def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Final
 
 import msgspec
 import yaml
 from msgspec import Struct
+from pydantic import ValidationError
 
 from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT
-from dwcp_operator.local import ports
+from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
     NoSuchDirectoryError,
@@ -21,9 +26,12 @@ from dwcp_operator.local.errors import (
     RefusedChangeError,
 )
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
+from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
+
+APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
+"""In the stored manifest: the spec of the file that was applied last, as JSON."""
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
@@ -199,27 +207,51 @@ class Lock:
         self._file.close()
 
 
-def prepare(path: Path, wanted: DWCPCluster) -> tuple[Layout, Lock]:
+@dataclass(frozen=True, slots=True)
+class Update:
+    """What applying a manifest does.
+
+    `cluster` is the manifest to store, and `changes` says what changes, one line each. `kept` are
+    the fields that differ from the file because a command has changed them.
+    """
+
+    cluster: DWCPCluster
+    changes: list[str]
+    kept: list[str]
+
+
+Announce = Callable[[Update], None]
+
+
+def prepare(
+    path: Path, wanted: DWCPCluster, announce: Announce = lambda _: None
+) -> tuple[Layout, Lock]:
     """Create the data directory, or apply the manifest to the existing one, and lock it.
 
     Raises AlreadyRunningError, RefusedChangeError, NotADataDirectoryError.
     """
     layout = Layout(path.absolute())
-    _refuse_foreign_fields(layout, wanted)
-    if path.exists() and not layout.cluster_file.exists():
-        _check_unused(path)
+    if not layout.cluster_file.exists():
+        check_new(path, wanted)
     # The directory will contain private keys.
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = Lock.take(layout)
     try:
         if layout.cluster_file.exists():
-            apply(layout, wanted)
+            apply(layout, wanted, announce)
         else:
             _make(layout, wanted)
     except BaseException:
         lock.release()
         raise
     return layout, lock
+
+
+def check_new(path: Path, wanted: DWCPCluster) -> None:
+    """Check that a cluster can be created here. Raises LocalError."""
+    _refuse_foreign_fields(Layout(path.absolute()), wanted)
+    if path.exists():
+        _check_unused(path)
 
 
 def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
@@ -270,19 +302,80 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
         members=tuple(MemberPorts(*pair) for pair in pairs),
     )
+    annotations = {
+        APPLIED_ANNOTATION: json.dumps(wanted.spec.manifest()),
+        **wanted.metadata.annotations,
+    }
+    _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
     # The cluster file comes last: with it, everything that `open_layout` reads is there.
-    _store_manifest(layout, wanted, 1)
     created = write_once(layout.cluster_file, _indented(cluster))
     assert created, "the lock is held and the file was missing"
 
 
-def apply(layout: Layout, wanted: DWCPCluster) -> int:
-    """Store a new manifest for the supervisor to apply, and return its generation.
+@contextmanager
+def changing(layout: Layout) -> Iterator[None]:
+    """Let one command at a time change the stored manifest."""
+    with (layout.root / "change.lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
-    As with `kubectl apply`, annotations that the manifest does not name stay. Raises
-    RefusedChangeError.
+
+def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: None) -> int:
+    """Merge the user's manifest into the stored one, and return its generation.
+
+    `announce` is called before anything changes. Raises RefusedChangeError.
     """
-    _, cluster, before = open_layout(layout.root)
+    with changing(layout):
+        update = preview(layout, wanted)
+        announce(update)
+        return replace_manifest(layout, update.cluster)
+
+
+def preview(layout: Layout, wanted: DWCPCluster) -> Update:
+    """What `apply` would do. Annotations that the manifest does not name stay.
+
+    Raises RefusedChangeError.
+    """
+    before = open_layout(layout.root)[2]
+    if wanted == before:  # the stored manifest itself, and not the user's file
+        return Update(before, [], [])
+    current, asked, old = (
+        before.spec.manifest(),
+        wanted.spec.manifest(),
+        before.metadata.annotations,
+    )
+    applied = json.loads(old[APPLIED_ANNOTATION]) if APPLIED_ANNOTATION in old else current
+    try:
+        spec = ClusterSpec.model_validate(merge.merged(applied, current, asked))
+    except ValidationError as error:
+        raise RefusedChangeError(
+            f"the manifest does not fit what commands have changed ({error.errors()[0]['msg']}): "
+            f"compare it with {layout.manifest}"
+        ) from None
+    named = _without_applied(wanted)
+    cluster = _with(wanted, spec, {**old, **named, APPLIED_ANNOTATION: json.dumps(asked)})
+    _check_change(layout, before, cluster)
+    changes = merge.describe_changes(current, spec.manifest())
+    changes += [
+        f"annotation {key}: {value}" for key, value in named.items() if old.get(key) != value
+    ]
+    return Update(cluster, changes, merge.differing_fields(asked, spec.manifest()))
+
+
+def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
+    """Store a manifest for the supervisor, and return its generation. Raises RefusedChangeError."""
+    before = open_layout(layout.root)[2]
+    _check_change(layout, before, wanted)
+    generation = before.metadata.generation
+    if (before.spec, _without_applied(before)) != (wanted.spec, _without_applied(wanted)):
+        generation += 1
+    if wanted != before:
+        _store_manifest(layout, wanted, generation)
+    return generation
+
+
+def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> None:
+    cluster = open_layout(layout.root)[1]
     _refuse_foreign_fields(layout, wanted)
     for field, held, asked in (
         ("metadata.name", cluster.name, wanted.metadata.name),
@@ -293,17 +386,17 @@ def apply(layout: Layout, wanted: DWCPCluster) -> int:
                 f"{layout.root} holds the cluster with {field}={held}, and the manifest says "
                 f"{asked}: name another directory with --data"
             )
-    old, new = before.spec.manifest(), wanted.spec.manifest()
-    refused = rules.forbidden_changes(old, new)
-    if refused:
+    if refused := rules.forbidden_changes(before.spec.manifest(), wanted.spec.manifest()):
         raise RefusedChangeError("\n".join(refused))
-    annotations = {**before.metadata.annotations, **wanted.metadata.annotations}
-    metadata = wanted.metadata.model_copy(update={"annotations": annotations})
-    generation = before.metadata.generation
-    if (old, before.metadata.annotations) != (new, annotations):
-        generation += 1
-        _store_manifest(layout, wanted.model_copy(update={"metadata": metadata}), generation)
-    return generation
+
+
+def _without_applied(cluster: DWCPCluster) -> dict[str, str]:
+    return {k: v for k, v in cluster.metadata.annotations.items() if k != APPLIED_ANNOTATION}
+
+
+def _with(cluster: DWCPCluster, spec: ClusterSpec, annotations: dict[str, str]) -> DWCPCluster:
+    metadata = cluster.metadata.model_copy(update={"annotations": annotations})
+    return cluster.model_copy(update={"metadata": metadata, "spec": spec})
 
 
 def store_cluster(layout: Layout, cluster: ClusterFile) -> None:

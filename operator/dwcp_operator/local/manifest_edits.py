@@ -5,7 +5,6 @@ The supervisor carries them out, as it does after `dwcp up -f`.
 
 from __future__ import annotations
 
-import fcntl
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,7 +12,13 @@ from typing import Any
 from pydantic import ValidationError
 
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, apply, open_layout, read_supervisor
+from dwcp_operator.local.layout import (
+    Layout,
+    changing,
+    open_layout,
+    read_supervisor,
+    replace_manifest,
+)
 from dwcp_operator.local.processes import find_supervisor
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import (
@@ -31,8 +36,7 @@ def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
     """Change the stored manifest, and return its generation. Raises RefusedChangeError."""
     if find_supervisor(read_supervisor(layout)) is None:
         raise RefusedChangeError(f"no supervisor runs: run `dwcp up --data {layout.root}` first")
-    with (layout.root / "change.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # one command at a time
+    with changing(layout):
         cluster = open_layout(layout.root)[2]
         tree = cluster.model_dump(mode="json", by_alias=True, exclude_none=True)
         change(tree)
@@ -40,7 +44,7 @@ def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
             wanted = DWCPCluster.model_validate(tree)
         except ValidationError as error:
             raise RefusedChangeError("; ".join(map(_sentence, error.errors()))) from None
-        return apply(layout, wanted)
+        return replace_manifest(layout, wanted)
 
 
 def _sentence(error: Mapping[str, Any]) -> str:

@@ -24,6 +24,16 @@ async def put(files: Path, key: str) -> str:
     return "written"
 
 
+def test_applying_the_manifest_again_keeps_an_added_client(shared: Local, tmp_path: Path) -> None:
+    shared.here("admin client add", "kept", "--read", "kept/", "--write", "kept/")
+    shared.here("admin client export", "kept", str(tmp_path))
+    applied = shared.here("up", "-f", str(shared.root.with_name("applied.yaml")))
+    assert "Kept as a command has set it: " in applied
+    assert "Change: " not in applied
+    Local(tmp_path).here("put", "kept/title", "after")
+    shared.here("admin client revoke", "kept")
+
+
 def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path: Path) -> None:
     def client(*words: str) -> str:
         return shared.here(f"admin client {words[0]}", *words[1:])

@@ -17,6 +17,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST, down, status, up
+from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource.manifest import load_manifest
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
@@ -276,3 +277,17 @@ def test_cluster_and_data_cannot_be_combined(tmp_path: Path) -> None:
     result = run_status("--cluster", "demo", "--data", str(tmp_path))
     assert result.exit_code == 2
     assert "give one" in result.stderr
+
+
+def test_a_dry_run_shows_the_changes_and_makes_none(tmp_path: Path) -> None:
+    root, file = tmp_path / "d", tmp_path / "cluster.yaml"
+    words = ["-f", str(file), "--data", str(root), "--dry-run"]
+    file.write_text(DEFAULT_MANIFEST.read_text())
+    assert "with 4 members is created" in CliRunner().invoke(up, words).stdout
+    assert not root.exists()
+    prepare(root, load_manifest(file))[1].release()
+    assert "Nothing would change" in CliRunner().invoke(up, words).stdout
+    stored = (root / "manifest.yaml").read_bytes()
+    file.write_text(file.read_text().replace("replicas: 4", "replicas: 7"))
+    assert "Change: spec.replicas: 4 -> 7" in CliRunner().invoke(up, words).stdout
+    assert (root / "manifest.yaml").read_bytes() == stored

@@ -66,7 +66,7 @@ def test_used_tokens_are_removed(shared: Local) -> None:
 
 def test_up_changes_nothing_in_a_running_cluster(shared: Local, tmp_path: Path) -> None:
     pids = shared.pids()
-    assert "runs as" in shared.here("up", "-f", str(shared.root / "manifest.yaml"))
+    assert "is applied" in shared.here("up", "-f", str(shared.root / "manifest.yaml"))
     assert "already running" in shared.refused("up", "--detach")
     assert_change_is_refused(shared, tmp_path)
     assert shared.pids() == pids

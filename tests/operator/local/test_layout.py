@@ -11,7 +11,15 @@ from dwcp_operator.local.errors import (
     NotADataDirectoryError,
     RefusedChangeError,
 )
-from dwcp_operator.local.layout import Lock, open_layout, prepare
+from dwcp_operator.local.layout import (
+    Layout,
+    Lock,
+    apply,
+    open_layout,
+    prepare,
+    preview,
+    replace_manifest,
+)
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
@@ -134,3 +142,49 @@ def test_an_interrupted_first_start_can_be_repeated(tmp_path: Path) -> None:
     (tmp_path / "d" / "cluster.json").unlink()
     make(tmp_path / "d", manifest())
     assert open_layout(tmp_path / "d")[1].name == "demo"
+
+
+WEB = "clients: [default, web], access: [{client: web, read: [web/]}]"
+
+
+def changed_by_commands(root: Path, applied: str, now: str) -> Layout:
+    make(root, manifest(applied))
+    layout, _, stored = open_layout(root)
+    replace_manifest(layout, stored.model_copy(update={"spec": manifest(now).spec}))
+    return layout
+
+
+def test_an_unchanged_manifest_keeps_what_commands_have_changed(tmp_path: Path) -> None:
+    layout = changed_by_commands(tmp_path, "{replicas: 4}", f"{{replicas: 7, {WEB}}}")
+    before = open_layout(tmp_path)[2]
+    make(tmp_path, before)  # `dwcp up` without a file
+    update = preview(layout, manifest("{replicas: 4}"))
+    assert (update.changes, update.kept) == ([], ["spec.replicas", "spec.clients", "spec.access"])
+    assert apply(layout, manifest("{replicas: 4}")) == before.metadata.generation
+    assert open_layout(tmp_path)[2] == before
+
+
+def test_a_client_that_a_command_revoked_does_not_come_back(tmp_path: Path) -> None:
+    layout = changed_by_commands(tmp_path, f"{{{WEB}}}", "{access: []}")
+    apply(layout, manifest(f"{{mode: Internet, {WEB}}}"))
+    assert open_layout(tmp_path)[2].spec == manifest("{mode: Internet, access: []}").spec
+
+
+def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -> None:
+    with_old = WEB.replace("default, ", "default, old, ")
+    layout = changed_by_commands(tmp_path, "{clients: [default, old]}", f"{{{with_old}}}")
+    update = preview(layout, manifest("{clients: [default, new], replicas: 7}"))
+    assert update.changes == [
+        "client new is added",
+        "client old is revoked, and its key is deleted",
+        "spec.replicas: 4 -> 7",
+    ]
+    assert update.cluster.spec.clients == ("default", "new", "web")
+    assert update.cluster.spec.access == manifest(f"{{{WEB}}}").spec.access
+
+
+def test_a_client_that_would_get_all_rights_is_announced(tmp_path: Path) -> None:
+    make(tmp_path, manifest(f"{{{WEB}}}"))
+    [line] = preview(Layout(tmp_path), manifest("{clients: [default, web], access: []}")).changes
+    assert line.startswith("rights of web: ")
+    assert line.endswith(" -> everything")
