@@ -110,10 +110,10 @@ async def test_a_lease_lives_as_long_as_its_block(loopback: Loopback, client: Cl
         standing = await client.lease_time_to_live(lease.id, keys=True)
         assert (standing.granted_ttl_s, standing.keys) == (3, (b"here",))
         assert (await client.leases()).ids == (lease.id,)
-        loopback.wall_ms += 2000
+        loopback.stamp_ms += 2000
         renewed = loopback.operations()
         await until(lambda: loopback.operations() > renewed, what="the lease is renewed")
-        loopback.wall_ms += 2000
+        loopback.stamp_ms += 2000
         assert await client.get("here") is not None
     assert await client.get("here") is None
     assert (await client.lease_time_to_live(lease.id)).ttl_s == -1

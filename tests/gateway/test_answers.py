@@ -350,7 +350,7 @@ async def test_etcd_and_dwcp_give_the_same_answers(
                 if step["op"] == "sleep":
                     # Only DWCP's clock moves. No case waits for a lease to expire, and on a
                     # busy machine etcd's lease would expire between two renewals.
-                    gateway.loopback.wall_ms += int(step["seconds"] * 1000)
+                    gateway.loopback.stamp_ms += int(step["seconds"] * 1000)
                     continue
                 answers = (store.ask(step, case["expect"]) for store in stores)
                 theirs, ours = await asyncio.gather(*answers)

@@ -12,7 +12,6 @@ import logging
 import math
 import secrets
 import ssl
-import time
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -436,7 +435,7 @@ class Driver:
         now_ms = self._now_ms()
         self._core.tick(now_ms)
         if self._core.wants_session(now_ms):
-            self._core.open(secrets.token_bytes(16), time.time_ns() // 1_000_000, now_ms)
+            self._core.open(secrets.token_bytes(16), now_ms)
         self._claim_session()
         self._carry_out(self._core.poll(now_ms))
         deadline_ms = self._core.deadline_ms()
@@ -545,13 +544,15 @@ class Driver:
 
     def _on_change(self, member: int, up: bool) -> None:
         if up:
-            return self._on_epoch(member, self._connections[member].epoch)
+            connection = self._connections[member]
+            return self._on_epoch(member, connection.epoch, connection.stamp_ms)
         self._confirmations.disconnected(member)
         if sum(self.connected.values()) < self.needed:
             self._follower.check_later()
         return self._use_members()
 
-    def _on_epoch(self, member: int, epoch: int) -> None:
+    def _on_epoch(self, member: int, epoch: int, stamp_ms: int) -> None:
+        self._core.heard_time(member, stamp_ms)
         self._confirmations.named_epoch(member, epoch)
         self._follower.heard_of(epoch, member)
         self._use_members()
@@ -570,7 +571,7 @@ class Driver:
 
     def _on_message(self, member: int, message: Incoming) -> None:
         if isinstance(message, EpochNotice):
-            self._on_epoch(member, message.epoch)
+            self._on_epoch(member, message.epoch, message.stamp_ms)
         # Until a quorum has confirmed our record, it may be outdated, and more than f of its
         # members may be liars. See Confirmations.
         elif member not in self._usable:

@@ -76,8 +76,8 @@ class Connection(Generic[MessageT]):
         self.member = member
         self.up = False
         self.traces = False
-        self.epoch = 0
-        """The epoch that the replica named when it greeted this client."""
+        self.epoch = self.stamp_ms = 0
+        """The epoch and the agreed time that the replica named when it greeted this client."""
         self.problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
@@ -151,7 +151,7 @@ class Connection(Generic[MessageT]):
         # pass on another member's greeting, and log in there with our answer.
         if hello.identity != self._identity:
             raise AnotherMember
-        self.traces, self.epoch = hello.traces, hello.epoch
+        self.traces, self.epoch, self.stamp_ms = hello.traces, hello.epoch, hello.stamp_ms
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
     def _received(self, frame: bytes) -> None:

@@ -56,7 +56,7 @@ class Limits(Struct, frozen=True):
         retry_ms: The time after which an unanswered envelope is sent to all members.
         retry_ms_max: The limit for that time, which doubles with each retry.
         open_ms_max: How long one request to open a session is repeated. Members accept it only
-            while its timestamp is within ten minutes of their time.
+            for about ten minutes.
         session_idle_ms_max: The idle time after which the client opens a new session.
         read_ms: How long members may take to agree on a read before it goes through the log.
         apart_ms: How long an envelope in flight may hold back the next one, so that more calls

@@ -25,7 +25,7 @@ A session is opened through the log when there is something to send; after a lon
 when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
 opens at most one session.
 
-Sans-IO: time, clock and randomness come in as arguments, so that a simulator may drive it.
+Sans-IO: time and randomness come in as arguments, so that a simulator may drive it.
 After any input the shell calls `open` if `wants_session` says so, and then `poll`.
 
 Reads may skip the log: `Reads` (reads.py) handles them, and returns those that need the log after
@@ -140,6 +140,7 @@ class SessionCore:
         self._history = SettledRequests()
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
+        self._stamps_ms: dict[int, int] = {}
 
     # --- what the shell asks ---------------------------------------------------------------
 
@@ -182,6 +183,7 @@ class SessionCore:
         """True if `open` must be called before queued operations can be sent."""
         return (
             bool(self._waiting.groups)
+            and bool(self._connected)  # members name the agreed time when they connect
             and not self._usable(now_ms)
             and not any(item.session == 0 for item in self._in_flight.values())
             and (self._reopen_at_ms is None or now_ms >= self._reopen_at_ms)
@@ -190,7 +192,7 @@ class SessionCore:
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
         times = [item.resend_at_ms for item in self._in_flight.values()]
-        if self._waiting.groups and self._reopen_at_ms is not None:
+        if self._waiting.groups and self._connected and self._reopen_at_ms is not None:
             times.append(self._reopen_at_ms)
         if self._session_wanted_ms is not None:
             times.append(self._session_wanted_ms)
@@ -237,12 +239,18 @@ class SessionCore:
         withdrawn = self.reads is not None and self.reads.withdraw(ticket)
         return withdrawn or self._waiting.withdraw(ticket)
 
-    def open(self, nonce: bytes, wall_ms: int, now_ms: int) -> None:
-        """Ask for a new session; `nonce` is 16 fresh random bytes, `wall_ms` Unix time."""
+    def heard_time(self, member: int, stamp_ms: int) -> None:
+        """A member has named a recent agreed time."""
+        self._stamps_ms[member] = stamp_ms
+
+    def open(self, nonce: bytes, now_ms: int) -> None:
+        """Ask for a new session; `nonce` is 16 fresh random bytes."""
         assert self.wants_session(now_ms), "a session is open, or being opened, or not needed"
         self._session = None
         self._reopen_at_ms = None
-        self._send_new(0, 0, 0, (OpenSession(nonce, wall_ms),), (), now_ms)
+        # The (f+1)-th highest time: one honest member has reached it, and f liars cannot lower it.
+        named = sorted((self._stamps_ms.get(one, 0) for one in self.checker.current), reverse=True)
+        self._send_new(0, 0, 0, (OpenSession(nonce, named[self.checker.f]),), (), now_ms)
 
     def close(self) -> None:
         """Close the session at the replicas, if nothing is in flight; the answer is not awaited."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, lru_cache
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.members.switch import Switch
@@ -31,6 +31,10 @@ from dwcp.wire.signing import (
 MAX_ENVELOPE_BYTES: Final = 1_572_864
 """1.5 MiB, like etcd's default request limit."""
 MAX_ENVELOPE_OPERATIONS: Final = 4096
+WALL_MS_MAX: Final = 253_402_300_799_000
+"""The end of the year 9999, the last time that can be printed."""
+WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
+"""Unix time in milliseconds."""
 
 
 class EnvelopeBody(Struct, frozen=True, array_like=True):
@@ -67,14 +71,17 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
 
 
 class Batch(Struct, frozen=True, array_like=True):
-    """The body of a log entry: envelopes in order, and the agreed time in Unix milliseconds.
+    """The body of a log entry: envelopes in order, and the agreed time.
 
-    An entry with a `switch` ends its epoch and contains no envelopes.
+    `stamp_ms` is the time for which the cluster has run since its genesis. An entry with a `switch`
+    ends its epoch and contains no envelopes. `wall_ms` is the leader's wall clock. Nobody checks
+    it, and it can go back, so nothing in the cluster may depend on it.
     """
 
     stamp_ms: Count
     envelopes: tuple[Envelope, ...]
     switch: Switch | None = None
+    wall_ms: WallTime = 0
 
 
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):

@@ -19,19 +19,25 @@ NONCE_BYTES: Final = 32
 class ServerHello(Struct, frozen=True, omit_defaults=True):
     """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
-    With `traces`, the replica accepts TraceNote.
+    With `traces`, the replica accepts TraceNote. `stamp_ms` is a recent agreed time, which a client
+    needs to open a session.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     identity: PublicKey
     traces: bool = False
     epoch: Count = 0
+    stamp_ms: Count = 0
 
 
 class EpochNotice(Struct, frozen=True, array_like=True, tag="epoch"):
-    """Tells a connected client that a later epoch has begun. The client then fetches its record."""
+    """Updates the epoch and the agreed time of `ServerHello`.
+
+    A client fetches the record of an epoch that it does not know.
+    """
 
     epoch: Count
+    stamp_ms: Count = 0
 
 
 class ClientHello(Struct, frozen=True):

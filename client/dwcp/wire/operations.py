@@ -208,8 +208,8 @@ class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
 class OpenSession(Struct, frozen=True, array_like=True, tag="open_session"):
     """Open a client session. This must be the only operation of its envelope, with session 0.
 
-    `nonce` is 16 random bytes, and `time_ms` is the client's clock (Unix milliseconds). To prevent
-    replays, `time_ms` must be close to the cluster's agreed time, and a nonce opens only one
+    `nonce` is 16 random bytes, and `time_ms` is the agreed time that the members last named (see
+    `ServerHello`). To prevent replays, `time_ms` must be recent, and a nonce opens only one
     session.
     """
 

@@ -100,7 +100,6 @@ class Parameters(Struct, frozen=True, array_like=True):
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
     request_timeout_ms: Annotated[int, Meta(ge=1)] = 2000
-    max_clock_skew_ms: Annotated[int, Meta(ge=1)] = 30_000
     fast_reads: bool = False
     modes: ModePolicy = ModePolicy()
     quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3

@@ -6,10 +6,11 @@ replica without a genesis knows only a few of them.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
+from dwcp.wire.envelope import WallTime
 from dwcp.wire.records import Mode, Protocol
 
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
@@ -76,14 +77,14 @@ class NetworkView(Struct, frozen=True, rename="camel"):
 class SwitchView(Struct, frozen=True, rename="camel"):
     """The latest change of the decided mode, and the measurements that led to it.
 
-    `index` is its log index, and `at_ms` its agreed time in Unix milliseconds.
+    `index` is its log index, and `at_ms` the leader's wall clock in Unix milliseconds.
     """
 
     before: Mode
     after: Mode
     reason: Literal["network", "forced"]
     index: int
-    at_ms: Annotated[int, Meta(ge=0, le=253_402_300_799_000)]  # in the year 9999 at the latest
+    at_ms: WallTime
     network: NetworkView
 
 
@@ -122,6 +123,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `healthy`: this replica has committed recently, or is idle and could commit. Otherwise
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
+    - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
     - `started_at`: UTC, in the format of RFC 3339
     """
 
@@ -165,6 +167,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     healthy: bool = False
     illness: str | None = None
     commit_age_ms: int | None = None
+    clock_skew_ms: int | None = None
     mute: str | None = None
     evidence: tuple[EvidenceSummary, ...] = ()
     peers: tuple[PeerView, ...] = ()

@@ -41,12 +41,12 @@ from dwcp_runtime.files import replacing
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What a backup restores. `stamp_ms` is the agreed time of its last entry."""
+    """What a backup restores. `wall_ms` is the leader's clock in its last entry."""
 
     origin: Origin
     revision: int
     records: int
-    stamp_ms: int
+    wall_ms: int
 
     def row(self, file: str, size_bytes: int) -> dict[str, object]:
         """The fields that commands print about this backup."""
@@ -56,7 +56,7 @@ class Verified:
             "epoch": self.origin.epoch,
             "index": self.origin.index,
             "revision": self.revision,
-            "time": time_text(self.stamp_ms / 1000),
+            "time": time_text(self.wall_ms / 1000),
             "records": self.records,
             "bytes": size_bytes,
         }
@@ -102,7 +102,7 @@ class Replay:
             if self._reached:
                 return self
         if self._at_ms is not None:
-            end = time_text(self.importer.stamp_ms / 1000)
+            end = time_text(self.importer.wall_ms / 1000)
             raise BackupError(f"{catalog.storage.url(chain.last.name)} ends at {end}")
         return self
 
@@ -124,7 +124,7 @@ class Replay:
         self._use(self.end)
         importer = self.importer
         assert importer.origin is not None, "a whole backup was read"
-        return Verified(importer.origin, importer.revision, importer.count, importer.stamp_ms)
+        return Verified(importer.origin, importer.revision, importer.count, importer.wall_ms)
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
         if time.monotonic() > self._ends_s:
@@ -138,26 +138,26 @@ class Replay:
                         f"not to {self._genesis.hex()}"
                     )
                 if part.checkpoint is not None:  # fail before the state is read
-                    self._check_start(batch_of(Entry(part.checkpoint.header, part.body)).stamp_ms)
+                    self._check_start(batch_of(Entry(part.checkpoint.header, part.body)).wall_ms)
                 yield part
             case BackupEntries(entries) if self._at_ms is not None:
                 yield from self._split(entries, self._at_ms)
             case BackupEnd():
                 self.importer.prove(part)
-                self._check_start(self.importer.stamp_ms)
+                self._check_start(self.importer.wall_ms)
                 self.end = part
             case _:
                 yield part
 
-    def _check_start(self, stamp_ms: int) -> None:
-        if self._at_ms is not None and stamp_ms > self._at_ms:
+    def _check_start(self, wall_ms: int) -> None:
+        if self._at_ms is not None and wall_ms > self._at_ms:
             raise BackupError("it begins after that time")
 
     def _split(self, entries: tuple[Entry, ...], at_ms: int) -> Iterator[BackupPart]:
         if not self._reached:
             if self.is_cut:  # headers have no time: they could hide writes before `at_ms`
                 raise BackupError("entries are missing")
-            before = tuple(takewhile(lambda entry: batch_of(entry).stamp_ms <= at_ms, entries))
+            before = tuple(takewhile(lambda entry: batch_of(entry).wall_ms <= at_ms, entries))
             yield BackupEntries(before)
             entries = entries[len(before) :]
         if entries:

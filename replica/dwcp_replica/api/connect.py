@@ -75,7 +75,9 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
 async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
     """Authenticate the client and return its key. Raises HelloError."""
     nonce = secrets.token_bytes(NONCE_BYTES)
-    hello = ServerHello(nonce, service.identity, traces, service.replies.epoch)
+    hello = ServerHello(
+        nonce, service.identity, traces, service.replies.epoch, service.replies.stamp_ms
+    )
     socket.send(msgspec.msgpack.encode(hello))
     return check_hello(service, hello, await socket.receive_hello(HELLO_TIMEOUT_S))
 
@@ -203,7 +205,7 @@ class ConnectHandler:
         exempt(request)
         answers = _AnswerWriter(socket, partial(self._drop, request))
         if service.replies.epoch > epoch:  # an epoch began during the handshake
-            answers.put(encode_answer(EpochNotice(service.replies.epoch)))
+            answers.put(encode_answer(EpochNotice(service.replies.epoch, service.replies.stamp_ms)))
         with service.replies.connected(client, answers):
             try:
                 await socket.serve(partial(self._take, service, client, answers))

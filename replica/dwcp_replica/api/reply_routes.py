@@ -24,6 +24,8 @@ REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
 OUTLET_FRAMES_MAX: Final = 4096
 OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
+TIME_NOTICE_MS: Final = 60_000
+"""How often clients are told the agreed time. Far less than `SessionLimits.open_tolerance_ms`."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -102,11 +104,19 @@ class ReplyRoutes:
         self.connections = 0
         self.epoch = 0
         """The newest epoch that was announced."""
+        self.stamp_ms = 0
+        """The agreed time that was announced last."""
+
+    def note_time(self, stamp_ms: int) -> None:
+        """Keep the clients' knowledge of the agreed time recent enough to open sessions."""
+        if stamp_ms - self.stamp_ms >= TIME_NOTICE_MS:
+            self.stamp_ms = stamp_ms
+            self.announce(self.epoch)
 
     def announce(self, epoch: int) -> None:
         """Tell all clients of a new epoch, or liars could keep answering them under the old one."""
         self.epoch = epoch
-        frame = encode_answer(EpochNotice(epoch))
+        frame = encode_answer(EpochNotice(epoch, self.stamp_ms))
         for outlets in self._outlets.values():
             for outlet in outlets:
                 outlet.put(frame)

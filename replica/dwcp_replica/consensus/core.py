@@ -42,6 +42,7 @@ from dwcp_replica.consensus.state.bodies import BodyCache
 from dwcp_replica.consensus.state.catch_up import CatchUp
 from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.state.checkpoints import Checkpoints
+from dwcp_replica.consensus.state.cluster_clock import ClusterClock
 from dwcp_replica.consensus.state.convictions import Convictions
 from dwcp_replica.consensus.state.elections import KnownElections
 from dwcp_replica.consensus.state.epoch_end import EpochEnd
@@ -94,7 +95,7 @@ class Core:
         self.f = liars(self.n, record.trust)
         self.q = self.membership.quorum
         self.now_ms = 0
-        self.wall_ms = 0
+        self.clock = ClusterClock(self.f, max(1000, record.parameters.request_timeout_ms))
 
         is_first = record.epoch == setup.genesis.epoch
         self.phase = Phase(EpochPhase.ACTIVE if is_first else EpochPhase.FETCHING)
@@ -140,7 +141,8 @@ class Core:
     def set_time(self, now_ms: int, wall_ms: int) -> None:
         """Advance the clock. `Tick` explains the two times."""
         assert now_ms >= self.now_ms, f"time went back: {self.now_ms} -> {now_ms}"
-        self.now_ms, self.wall_ms = now_ms, wall_ms
+        self.clock.run(now_ms - self.now_ms, self.log.stamp_at(self.certificates.final), wall_ms)
+        self.now_ms = now_ms
 
     def halt(self, reason: str) -> None:
         """Stop for good, because going on could break a guarantee."""

@@ -432,7 +432,8 @@ class Ready(Struct):
 class Tick(Struct, frozen=True):
     """The current time.
 
-    `now_ms` has any starting point and never goes back. `wall_ms` is Unix time.
+    `now_ms` has any starting point and never goes back. `wall_ms` is Unix time. It may jump, and
+    decides nothing.
     """
 
     now_ms: int

@@ -253,6 +253,16 @@ class Replica:
         """For how long this replica has not heard from a quorum (peers.quorum_silent_ms)."""
         return peers.quorum_silent_ms(self._core)
 
+    @property
+    def clock_ms(self) -> int:
+        """This replica's reading of the cluster's clock."""
+        return self._core.clock.ms
+
+    @property
+    def clock_skew_ms(self) -> int | None:
+        """How far this replica's wall clock is ahead of most members' (`ClusterClock.skew_ms`)."""
+        return self._core.clock.skew_ms(self._core.n, self._core.now_ms)
+
     def status(self) -> EngineStatus:
         """The status of this replica."""
         core = self._core

@@ -146,8 +146,8 @@ class ModeAgent:
     def _report(self) -> None:
         if not self._policy.detect or Feature.REPORT not in self._features:
             return
-        wall_ms = int(time.time() * 1000)
-        envelope = self._reporter.envelope(self._store.modes, self.reach, wall_ms)
+        now_ms = self._store.start_ms + self._engine.clock_ms
+        envelope = self._reporter.envelope(self._store.modes, self.reach, now_ms)
         if envelope is not None:
             self._metrics.reports.inc()
             self._engine.inbox.put(Submit(envelope))

@@ -178,6 +178,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "revision": running.store.revision,
         "pending_requests": status.pending,
         "commit_age_ms": running.health.commit_age_ms,
+        "clock_skew_ms": running.engine.clock_skew_ms,
         "mute": status.mute,
         "evidence": tuple(_summary(status.record, proof) for proof in status.evidence),
         "peers": _peers(running),

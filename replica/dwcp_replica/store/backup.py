@@ -157,9 +157,9 @@ class Importer:
         return self.flush().applied_index
 
     @property
-    def stamp_ms(self) -> int:
-        """The agreed time of that entry, in Unix milliseconds."""
-        return self.flush().stamp_ms
+    def wall_ms(self) -> int:
+        """The leader's wall clock in that entry, in Unix milliseconds."""
+        return self.flush().wall_ms
 
     @property
     def checkpoint(self) -> Certificate | None:
@@ -328,7 +328,9 @@ class Importer:
         data = self._records.get(ROOT)
         assert data is not None, "a state has its root"
         before = msgspec.msgpack.decode(data, type=Root)
-        root = msgspec.structs.replace(before, genesis=genesis, applied_index=0)
+        root = msgspec.structs.replace(
+            before, genesis=genesis, applied_index=0, start_ms=before.stamp_ms
+        )
         self._records.set(ROOT, msgspec.msgpack.encode(root))
         return self._records.digest()
 

@@ -10,6 +10,10 @@ again. A leader cannot fake this, because the members hear each other directly.
 *Held renewals.* A member does not vote on a lease while a renewal of it waits in its request pool.
 A leader that holds a renewal back must therefore order it or be replaced before the lease can end.
 
+*Idle clusters.* If no entry has come for a while, a member sends a vote even if it is empty. The
+cluster's clock needs entries to keep running (consensus/state/cluster_clock.py), and so does
+everything that the store does by age.
+
 *Limits.* One vote is on its way at a time. It is a request like a client's, so a leader that
 ignores it is replaced. The leases' owners share the room in a vote equally.
 """
@@ -28,6 +32,7 @@ from dwcp.wire.members.leases import RENEWALS_PER_VOTE, LeaseVote
 from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import Voters, vote_of
 from dwcp_replica.store.member_operations import member_envelope
@@ -41,6 +46,8 @@ GIVE_UP_MS: Final = 10_000
 """After this long, a new vote replaces one that was not counted, since it may have failed."""
 OUTAGE_MS_MIN: Final = 3000
 """An outage lasts this long, and at least one and a half request timeouts."""
+IDLE_MS: Final = AHEAD_MS // 2
+"""After this long without an entry, a member sends a vote."""
 RENEWALS_PER_POLL: Final = 4096
 """Limits the work after a start, when all leases are new to the member."""
 
@@ -68,6 +75,7 @@ class LeaseVoter:
         """Give all leases their full time."""
         self._since_ms = now_ms
         self._seen = 0
+        self._applied, self._applied_ms = self._store.applied_index, now_ms
         self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
         self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
         """Timers whose votes are in the state. They are needed again if the members change."""
@@ -94,14 +102,17 @@ class LeaseVoter:
         if keys.keys.head.renewals < self._seen:
             return None  # a fetched state can be older than a lost one
         self._set_timers(keys, now_ms)
+        if store.applied_index != self._applied:
+            self._applied, self._applied_ms = store.applied_index, now_ms
+        is_idle = now_ms - self._applied_ms >= IDLE_MS
         # Without a quorum, clients cannot renew. A vote from this time would end their leases as
         # soon as the cluster recovers.
-        if not keys.keys.head.leases or silent_ms > timeout_ms // 2:
+        if not (keys.keys.head.leases or is_idle) or silent_ms > timeout_ms // 2:
             return None
         status = self._core.status()
         if status.mute is not None or status.record.member_with(signer.public_key) is None:
             return None
-        return self._vote(keys, now_ms, signer)
+        return self._vote(keys, now_ms, signer, is_idle=is_idle)
 
     def _set_timers(self, keys: KeyStore, now_ms: int) -> None:
         """Start the timers of new renewals, and from time to time drop those of old ones."""
@@ -130,7 +141,9 @@ class LeaseVoter:
         """The number of timers in memory."""
         return sum(map(len, (*self._timers.values(), *self._counted.values())))
 
-    def _vote(self, keys: KeyStore, now_ms: int, signer: Signer) -> Envelope | None:
+    def _vote(
+        self, keys: KeyStore, now_ms: int, signer: Signer, *, is_idle: bool
+    ) -> Envelope | None:
         me, voters = signer.public_key, keys.leases.voters()
         counted = voters[me].sequence if me in voters else 0
         is_waiting = counted < self._sequence and now_ms - self._sent_ms < GIVE_UP_MS
@@ -148,7 +161,7 @@ class LeaseVoter:
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
             halfway = self._due(keys, now_ms, me, voters, expired=False)
-            if not expired and not halfway:
+            if not (expired or halfway or is_idle):
                 return None
         self._sequence, self._sent_ms = sequence, now_ms
         vote = LeaseVote(sequence, self._first, now_ms - self._since_ms, expired, halfway)

@@ -41,7 +41,7 @@ class Moment:
     """When and for whom a command is executed. The values are the same on every replica.
 
     - `index`: the index of the log entry
-    - `stamp_ms`: the agreed time in Unix milliseconds, which never goes back
+    - `stamp_ms`: the agreed time: for how long the cluster has run. It never goes back.
     - `client`: the public key that signed the command (32 bytes)
     """
 

@@ -36,6 +36,7 @@ from dwcp_replica.consensus.modes.decide import (
     switched,
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
+from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import Records
@@ -57,7 +58,7 @@ class TimedReport(Struct, frozen=True, array_like=True):
 
 
 class Switched(Struct, frozen=True, array_like=True):
-    """The latest decision for another mode, with its log index and agreed time.
+    """The latest decision for another mode, with its log index and the leader's wall clock.
 
     `reason` is "network" or "forced". `network` is the median that led to the decision.
     """
@@ -117,7 +118,8 @@ class ModeTable:
     """
 
     def __init__(self, genesis: EpochRecord, records: Records) -> None:
-        self._skew_ms = genesis.parameters.max_clock_skew_ms
+        self.wall_ms = 0
+        """The wall clock in the current entry, to tell people when the mode changed."""
         self._records = records
         self._record = genesis
         first = Mode(self._policy.first)
@@ -246,10 +248,11 @@ class ModeTable:
         assert isinstance(report, NetworkReport), "checked"
         if (refusal := self.stale(envelope, body)) is not None:
             return refusal.failure
-        if abs(report.stamp_ms - now_ms) > self._skew_ms:
+        # A leader could hold a report back until the network has changed.
+        if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(
                 Code.FAILED_PRECONDITION,
-                "the report's clock is too far from agreed time: set the clock",
+                "the report's time is too far from the agreed time: send a new one",
             )
         members = {member.identity for member in self._record.members}
         kept = {h.member: h for h in self.state.reports if h.member in members}
@@ -322,7 +325,7 @@ class ModeTable:
 
     def _note(self, due: Switch, index: int, now_ms: int) -> None:
         numbers = report_of(due.network, now_ms)
-        last = Switched(self.state.mode, due.to, due.reason, index, now_ms, numbers)
+        last = Switched(self.state.mode, due.to, due.reason, index, self.wall_ms, numbers)
         self.state = msgspec.structs.replace(
             self.state, switches=self.state.switches + 1, last=last
         )

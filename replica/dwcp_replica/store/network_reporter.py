@@ -43,12 +43,15 @@ class NetworkReporter:
         self._signer = signer
         self._sent: NetworkReport | None = None
 
-    def envelope(self, modes: ModeTable, network: Reach, wall_ms: int) -> Envelope | None:
-        """Return a signed report for the log, or None if no report is needed now."""
+    def envelope(self, modes: ModeTable, network: Reach, now_ms: int) -> Envelope | None:
+        """Return a signed report for the log, or None if no report is needed now.
+
+        `now_ms` is the member's estimate of the agreed time.
+        """
         member = modes.report_of_member(self._signer().public_key)
         stored = None if member is None else member.report
         last_ms = max(one.stamp_ms if one else 0 for one in (stored, self._sent))
-        report = report_of(network, max(wall_ms, last_ms + 1))
+        report = report_of(network, max(now_ms, last_ms + 1))
         if not self._is_due(
             report, stored, modes.fresh_ms, is_deciding=modes.state.asked is not None
         ):

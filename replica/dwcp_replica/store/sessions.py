@@ -3,8 +3,8 @@
 *Numbers.* The number of a session comes from a counter that only increases, so it is never used
 again. A session with a lower number than the counter that isn't open will never be open again.
 
-*Opening.* OpenSession contains the client's clock and a nonce. It is accepted only if the agreed
-time is within `open_tolerance_ms` of that clock. As long as the request could be accepted again,
+*Opening.* OpenSession contains a nonce, and a time that the client has learned from the members. It
+is accepted only within `open_tolerance_ms` of that time. As long as it could be accepted again,
 the pair (client, nonce) is remembered, even if the session was closed in the meantime. A session
 expires only after more than twice the tolerance, when its nonce is too old. A repeated OpenSession
 therefore finds the session that it opened before, or is refused. It never opens a second one.
@@ -71,9 +71,9 @@ class RefusalReason(StrEnum):
 class SessionLimits:
     """Limits of sessions. All replicas must use the same values.
 
-    - `open_tolerance_ms`: how much a client's clock may differ from agreed time. Ten minutes allow
-      for machines without a time service, whose clocks drift by seconds a day, and for requests
-      that wait minutes for a quorum. Closed sessions must be remembered for up to twice this time.
+    - `open_tolerance_ms`: how much the time in an OpenSession may differ from the agreed time. Ten
+      minutes allow for members that are behind, and for requests that wait a long time. Closed
+      sessions must be remembered for up to twice this time.
     - `closed_per_client`: how many closed sessions are remembered. This allows a client to open 13
       short sessions a second, and takes at most about 32 MiB per client.
     """
@@ -222,9 +222,9 @@ class Sessions:
                 RefusalReason.CLOCK,
                 Failure(
                     Code.FAILED_PRECONDITION,
-                    f"the client's clock says {operation.time_ms} ms, and the cluster's "
+                    f"the request names the time {operation.time_ms} ms, and the cluster's "
                     f"agreed time is {stamp_ms} ms. They differ by more than {tolerance_ms} "
-                    "ms: set the client's clock, then open a session with a new nonce",
+                    "ms: connect again to learn the time, then open a session with a new nonce",
                 ),
                 final=operation.time_ms < stamp_ms,
             )

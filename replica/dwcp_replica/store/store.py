@@ -135,6 +135,8 @@ class Root(Struct, frozen=True, array_like=True):
     stamp_ms: int
     next_session: int
     spent: tuple[tuple[bytes, int], ...]
+    start_ms: int
+    wall_ms: int
 
 
 class ForeignStateError(Exception):
@@ -163,6 +165,11 @@ class Store:
         """The record of the epoch whose entries are being executed."""
         self._start_index = self.applied_index = genesis.start_index
         self.stamp_ms = 0
+        """The agreed time: for how long this cluster and those it was restored from have run."""
+        self.start_ms = 0
+        """The agreed time at genesis. The entries' timestamps count from there."""
+        self.wall_ms = 0
+        """The leader's wall clock in the last entry. Only for people to read, see `Batch`."""
         self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
         self._spent: dict[bytes, int] = {}
@@ -243,7 +250,8 @@ class Store:
         self._spent = {c: units - forgiven for c, units in self._spent.items() if units > forgiven}
         keys, sessions = self._keys, self._sessions
         # A leader must not turn the time back: expired nonces would be accepted again.
-        now_ms = self.stamp_ms = max(self.stamp_ms, batch.stamp_ms)
+        now_ms = self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
+        self.wall_ms = self.modes.wall_ms = batch.wall_ms
         keys.leases.set_time(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
         needs_space = keys.keys.has_garbage or keys.keys.head.full
@@ -374,16 +382,16 @@ class Store:
             self.storage.set(ROOT, root)
 
     def _root(self) -> bytes:
-        next_session = self._sessions.next_number
+        next_session, times = self._sessions.next_number, (self.start_ms, self.wall_ms)
         spent = tuple(sorted(self._spent.items()))
-        root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent)
+        root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent, *times)
         return msgspec.msgpack.encode(root)
 
     def _load(self) -> None:
         """Load the state from the records. If they are empty, this is the initial state."""
         self._sessions = Sessions(self._limits.sessions)
         self.applied_index = self._start_index
-        self.stamp_ms = 0
+        self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
         self.modes = ModeTable(self._first_record, self.storage)
@@ -401,7 +409,7 @@ class Store:
                     "the state belongs to another cluster: give this replica its own directory"
                 )
             self.applied_index = root.applied_index
-            self.stamp_ms = root.stamp_ms
+            self.stamp_ms, self.start_ms, self.wall_ms = root.stamp_ms, root.start_ms, root.wall_ms
             self._spent = dict(root.spent)
             self._sessions.load(self.storage, root.next_session)
         if self._machine is not None:

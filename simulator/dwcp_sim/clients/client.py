@@ -21,7 +21,7 @@ from dwcp.wire.signing import Signer, Verifier
 from dwcp_sim.clients.watcher import Watcher
 from dwcp_sim.clients.workload import Workload
 from dwcp_sim.scenario import Scenario
-from dwcp_sim.world.host import WALL_START_MS, Host
+from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import World
 
 RETRY_MS = 300
@@ -196,10 +196,17 @@ class SimClient:
         self.calls.append(call)
         self._poll_session()
 
+    def _hear_times(self) -> None:
+        """The members name the agreed time. Liars name one that no session can be opened with."""
+        for host in self._hosts:
+            if host.up and (place := self._place(host.identity)) is not None:
+                self.session.heard_time(place, host.store.stamp_ms if host.honest else 2**60)
+
     def _poll_session(self) -> None:
         now = self._world.now_ms
         if self.session.wants_session(now):
-            self.session.open(self._random.randbytes(16), WALL_START_MS + now, now)
+            self._hear_times()
+            self.session.open(self._random.randbytes(16), now)
         out = self.session.poll(now)
         for member, envelope in out.send:
             self._send(member, envelope)

@@ -267,16 +267,14 @@ class SceneBuilder:
 
     def entry_of(self, me: int, switch: Switch) -> Entry:
         """The first entry of the epoch, signed by a member."""
-        body = msgspec.msgpack.encode(Batch(WALL_START_MS + self.now_ms, (), switch))
+        body = msgspec.msgpack.encode(Batch(self.now_ms, (), switch))
         header = Header(0, 1, 1, batch_digest(body), self.genesis.start_hash, bytes(64))
         sig = self.signers[me].sign(header.signing_bytes(self.scope))
         return Entry(msgspec.structs.replace(header, sig=sig), body)
 
     def proposal(self, me: int, below: Header | None = None) -> Entry:
         """An entry of the first term with one request, signed by a member."""
-        body = msgspec.msgpack.encode(
-            Batch(WALL_START_MS + self.now_ms, (self.put(f"by {me}").envelope,))
-        )
+        body = msgspec.msgpack.encode(Batch(self.now_ms, (self.put(f"by {me}").envelope,)))
         index, prev = (
             (1, self.genesis.start_hash) if below is None else (below.index + 1, below.hash())
         )

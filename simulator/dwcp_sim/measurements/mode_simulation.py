@@ -21,7 +21,7 @@ from dwcp_replica.consensus.modes.reach import Reach, reach
 from dwcp_replica.store.network_reporter import NetworkReporter
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import Scenario, fault_free
-from dwcp_sim.world.host import WALL_START_MS, Host
+from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
 
 RATE_BPS: Final = 10_000_000_000
@@ -115,9 +115,9 @@ class ModeSimulation(Simulation):
         if not host.up or host.store.target is not None:
             return
         network = self._reported_network(host)
-        wall_ms = WALL_START_MS + host.clock_ms
+        now_ms = host.core.clock_ms
         modes = host.store.modes
-        envelope = None if network is None else reporter.envelope(modes, network, wall_ms)
+        envelope = None if network is None else reporter.envelope(modes, network, now_ms)
         if envelope is not None:
             host.feed(Submit(envelope))
         preference = modes.preference(host.record, host.store.applied_index)

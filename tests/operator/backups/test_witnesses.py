@@ -45,7 +45,7 @@ class Forgery:
     def backup(self, stamp_ms: int, *records: CertifiedRecord) -> Replay:
         """A backup whose state has this agreed time."""
         keys, store = self.keys, Store(self.keys.genesis)
-        store.apply(1, Batch(stamp_ms, ()))
+        store.apply(1, Batch(stamp_ms, (), None, stamp_ms))
         signed = vote_signing_bytes(keys.scope, "checkpoint", self.header, store.digest())
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))
         checkpoint = Certificate("checkpoint", self.header, store.digest(), votes)

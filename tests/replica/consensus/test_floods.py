@@ -57,7 +57,7 @@ def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
         for others in combinations((0, 2, 3), 2):
             members = sorted((1, *others))
             election = Election(0, 2, tuple(changes[m] for m in members))
-            wrong = stage.entry(2, 99, log[-1].hash(), Batch(WALL_MS, ()))
+            wrong = stage.entry(2, 99, log[-1].hash(), Batch(0, ()))
             stage.receive(3, 1, NewView(election, wrong))
     written = sum(isinstance(record, ElectionRecord) for record in stage.records[3]) - before
     assert written <= 3, f"{written} election certificates written for one view that never began"

@@ -22,7 +22,7 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.consensus.log.elections import refs_for
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 from support.consensus.messages import signed_again
 
 VICTIM = 3
@@ -49,7 +49,7 @@ def entries_of(talk: Conversation, member: int) -> list[Entry]:
 
 def first_entry(talk: Conversation, term: int, late_ms: int, *requests: Envelope) -> Entry:
     """An entry at index 1, signed by the leader of `term`."""
-    body = msgspec.msgpack.encode(Batch(WALL_MS + talk.now_ms - late_ms, requests))
+    body = msgspec.msgpack.encode(Batch(talk.now_ms - late_ms, requests))
     header = Header(0, term, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
     return Entry(signed_again(talk, header, talk.genesis.primary(term)), body)
 

@@ -186,9 +186,7 @@ def test_a_probe_larger_than_the_bound_is_malformed() -> None:
 
 async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> None:
     modes = ModePolicy(measure_ms=100, probe_bytes=65_536, rate_bps=1)
-    parameters = Parameters(
-        QUICK.checkpoint_interval, QUICK.request_timeout_ms, QUICK.max_clock_skew_ms, modes=modes
-    )
+    parameters = Parameters(QUICK.checkpoint_interval, QUICK.request_timeout_ms, modes=modes)
     async with Tasks(tmp_path) as cluster:
         await cluster.operator.bootstrap(cluster.places, parameters)
         place = cluster.places[0]

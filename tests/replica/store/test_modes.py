@@ -103,11 +103,11 @@ def test_a_replayed_report_changes_nothing() -> None:
     assert getattr(refusal, "reason", None) is RefusalReason.SEQUENCE_REUSED
 
 
-def test_a_report_with_a_wrong_clock_is_refused() -> None:
+def test_a_report_that_was_held_back_is_refused() -> None:
     log = MemberLog(4)
-    result = log.report(1, NetworkReport(log.now_ms + 31_000, 1000))
+    result = log.report(1, NetworkReport(log.now_ms - 101_000, 1000))
     assert isinstance(result, Failure)
-    assert "clock" in result.message
+    assert "agreed time" in result.message
 
 
 STRANGER = bytes([99]) * 32

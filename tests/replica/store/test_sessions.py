@@ -66,7 +66,7 @@ def test_session_numbers_are_never_reused() -> None:
 
 
 @pytest.mark.parametrize("off_ms", [-10 * MINUTE_MS, 10 * MINUTE_MS])
-def test_a_session_opens_with_a_clock_within_the_tolerance(off_ms: int) -> None:
+def test_a_session_opens_with_a_time_within_the_tolerance(off_ms: int) -> None:
     driver = Driver()
     assert results_of(driver.one(open_envelope(1, NOW_MS + off_ms))) == (SessionOpened(1),)
 
@@ -74,10 +74,10 @@ def test_a_session_opens_with_a_clock_within_the_tolerance(off_ms: int) -> None:
 @pytest.mark.parametrize(
     ("off_ms", "final"), [(-10 * MINUTE_MS - 1, True), (10 * MINUTE_MS + 1, False)]
 )
-def test_no_session_opens_with_a_clock_beyond_the_tolerance(off_ms: int, final: bool) -> None:
+def test_no_session_opens_with_a_time_beyond_the_tolerance(off_ms: int, final: bool) -> None:
     driver = Driver()
     item = open_envelope(1, NOW_MS + off_ms)
-    assert "clock" in assert_refused(driver, item, Code.FAILED_PRECONDITION).message
+    assert "agreed time" in assert_refused(driver, item, Code.FAILED_PRECONDITION).message
     answer = driver.lookup(item)
     assert isinstance(answer, Refusal if final else Outcome), "a lost answer can be asked for"
 

@@ -38,15 +38,15 @@ def rows(*words: object) -> list[dict[str, Any]]:
 
 
 def times_of_writes(catalog: Catalog) -> dict[bytes, int]:
-    """The agreed time of each write in the archived log, by key."""
+    """The wall time of each write in the archived log, by key."""
     names = [file.name for file in catalog.storage.files()]
     parts = [part for name in names for part in parts_of(catalog.read(name))]
     batches = [
         decode_batch(e.body) for p in parts if isinstance(p, BackupEntries) for e in p.entries
     ]
     return {
-        operation.key: batch.stamp_ms
-        for batch in sorted(batches, key=lambda batch: -batch.stamp_ms)
+        operation.key: batch.wall_ms
+        for batch in sorted(batches, key=lambda batch: -batch.wall_ms)
         for envelope in batch.envelopes
         for operation in decode_body(envelope.body).operations
         if isinstance(operation, PutRequest)

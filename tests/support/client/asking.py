@@ -30,7 +30,7 @@ class Asking:
     def poll(self) -> list[tuple[int, Envelope | Query]]:
         self.core.tick(self.now_ms)
         if self.core.wants_session(self.now_ms):
-            self.core.open(bytes(16), 1, self.now_ms)
+            self.core.open(bytes(16), self.now_ms)
         out = self.core.poll(self.now_ms)
         self.outcomes.update(out.outcomes)
         self.lies += [lie.member for lie in out.lies]

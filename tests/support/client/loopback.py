@@ -37,6 +37,7 @@ class LoopbackMember:
         self.genesis = cluster.members.genesis
         self.verifier = cluster.members.verifier
         self.replies = ReplyRoutes()
+        self.replies.note_time(cluster.stamp_ms)
         self.store = Store(self.genesis)
         self.deaf = False
         self.loses = 0
@@ -168,7 +169,7 @@ class Loopback:
 
     def __init__(
         self,
-        wall_ms: int,
+        stamp_ms: int,
         *,
         fast_reads: bool = False,
         others: tuple[str, ...] = (),
@@ -176,7 +177,7 @@ class Loopback:
     ) -> None:
         self.host = host
         self.members = Members(fast_reads=fast_reads, others=others)
-        self.wall_ms = wall_ms
+        self.stamp_ms = stamp_ms
         self.log: list[Batch] = []
         self.nodes = [LoopbackMember(self, i) for i in range(self.members.n)]
 
@@ -203,9 +204,10 @@ class Loopback:
         """Execute an envelope only once, as the replicas' request pools ensure."""
         if any(known == envelope for batch in self.log for known in batch.envelopes):
             return
-        batch = Batch(self.wall_ms, (envelope,))
+        batch = Batch(self.stamp_ms, (envelope,))
         self.log.append(batch)
         for node in self.nodes:
+            node.replies.note_time(self.stamp_ms)
             node.apply(len(self.log), batch)
 
     def operations(self) -> int:

@@ -43,7 +43,7 @@ from support.client.members import Members, results
 
 _T = TypeVar("_T")
 
-WALL_MS = 1_800_000_000_000
+START_MS = 1_800_000_000_000
 
 Lie = Callable[["World", int, Envelope], list[ReplicaMessage]]
 
@@ -108,7 +108,9 @@ class World:
         if self.core.wants_session(self.now_ms):
             self._nonces += 1
             nonce = self._nonces.to_bytes(16, "big")
-            self.core.open(nonce, WALL_MS + self.now_ms, self.now_ms)
+            for member in range(self.members.n):
+                self.core.heard_time(member, START_MS + self.now_ms)
+            self.core.open(nonce, self.now_ms)
         out = self.core.poll(self.now_ms)
         for ticket, outcome in out.outcomes:
             assert ticket not in self.outcomes, f"ticket {ticket} has two outcomes"
@@ -127,7 +129,7 @@ class World:
 
     def order(self, *envelopes: Envelope) -> None:
         """Agree on the next batch."""
-        self.log.append(Batch(WALL_MS + self.now_ms, envelopes))
+        self.log.append(Batch(START_MS + self.now_ms, envelopes))
 
     def apply(self, member: int, count: int = 1) -> list[Reply]:
         """Let a member execute up to `count` log entries, and return its replies."""

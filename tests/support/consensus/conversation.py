@@ -118,7 +118,7 @@ class Conversation:
         self.inbox: list[tuple[int, int, PeerMessage]] = []
         self.cut: set[tuple[int, int]] = set()
         self.down: set[int] = set()
-        self.clock_behind_ms = [0] * n
+        self.wall_shift_ms = [0] * n
         self.has_garbage: Callable[[int], bool] = lambda _index: False
         """Given an executed index, whether compacted events still wait to be deleted."""
         self.transcript: list[str] = []
@@ -210,7 +210,7 @@ class Conversation:
         self.executing.append(False)
         self.rng.append(Random(f"talk {me}"))
         self.reads.append([])
-        self.clock_behind_ms.append(0)
+        self.wall_shift_ms.append(0)
         self.replicas.append(self._engine(me))
         self._act(me, Tick(self.now_ms, WALL_MS + self.now_ms))
         return me
@@ -266,7 +266,7 @@ class Conversation:
             self.now_ms += 50
             for i in range(self.n):
                 if i not in self.down:
-                    wall_ms = WALL_MS + self.now_ms - self.clock_behind_ms[i]
+                    wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[i]
                     self._act(i, Tick(self.now_ms, wall_ms))
             self.deliver()
 

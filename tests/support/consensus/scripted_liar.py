@@ -23,7 +23,7 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import Submit
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 
 
 class ScriptedLiar(Conversation):
@@ -113,7 +113,7 @@ def two_starts(stage: ScriptedLiar) -> tuple[NewView, NewView]:
     new_views = []
     for members, log in (((1, 2, 3), short), ((0, 1, 2), long)):
         election = Election(0, 2, tuple(changes[m] for m in members))
-        batch = Batch(WALL_MS + stage.now_ms, ())
+        batch = Batch(stage.now_ms, ())
         new_views.append(NewView(election, stage.entry(2, len(log) + 1, log[-1].hash(), batch)))
     return new_views[0], new_views[1]
 
@@ -145,7 +145,7 @@ def propose_three_more(stage: ScriptedLiar, new_view: NewView) -> None:
     """The liar continues view 2 from this start, and helps members 2 and 3 to commit."""
     prev = new_view.first.header.hash()
     for index in range(3, 6):
-        batch = Batch(WALL_MS + stage.now_ms, (stage.envelope("k", str(index)),))
+        batch = Batch(stage.now_ms, (stage.envelope("k", str(index)),))
         entry = stage.entry(2, index, prev, batch)
         prev = entry.header.hash()
         stage.tell([0, 2, 3], PrePrepare(entry))

@@ -23,7 +23,7 @@ from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.store import Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import MemoryRecords, MemoryView
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 
 
 class Stateful(Conversation):
@@ -60,7 +60,7 @@ class Stateful(Conversation):
 
     def open(self) -> None:
         """The client opens session 1."""
-        operation = OpenSession(bytes(16), WALL_MS + self.now_ms)
+        operation = OpenSession(bytes(16), self.now_ms)
         self.order(self.seal(EnvelopeBody(0, 0, 0, (operation,))))
 
     def put(self, start: int, stop: int, value: bytes = b"v") -> None:

@@ -133,7 +133,6 @@ class _Round:
             "members": (self.genesis.members, *self.genesis.members),
             "clients": (self.genesis.clients, *self.genesis.clients),
             "epoch": (record.epoch,),
-            "max_clock_skew_ms": (record.parameters.max_clock_skew_ms,),
             "after": [(max(0, one), sub) for one in revisions for sub in (0, LAST)],
             "stamp_ms": (self.stamp_ms + self.store.applied_index,),
             "time_ms": (self.stamp_ms,),

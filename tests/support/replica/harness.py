@@ -477,7 +477,7 @@ class RawClient:
         return self.records.current.epoch
 
     def opening(self) -> Envelope:
-        operation = OpenSession(secrets.token_bytes(16), int(time.time() * 1000))
+        operation = OpenSession(secrets.token_bytes(16), 0)  # valid for ten minutes after genesis
         return self.sign(msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,))))
 
     def opened(self, reply: Reply) -> None:

@@ -18,7 +18,7 @@ from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import Parameters, Protocol
-from dwcp_replica.consensus.effects import Ready, Received, Submit, Tick
+from dwcp_replica.consensus.effects import Ready, Received, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
 from support.replica.harness import Tasks
@@ -50,7 +50,7 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     """Change what the member's engine hears."""
     core: Any = liar.engine._core
     honest: Callable[[object], Ready] = core.step
-    began_ms = int(time.time() * 1000)
+    began_ms, clock_ms = core._core.now_ms, core._core.clock.ms
     hold_s = 0.9 * liar.record.parameters.request_timeout_ms / 1000
     released: set[bytes] = set()
     sequences = count(10**6)
@@ -60,11 +60,11 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
         liar.engine.inbox.put(event)
 
     def step(event: object) -> Ready:
+        passed_ms = core._core.now_ms - began_ms
+        if lie in ("early", "forever"):
+            shift_ms = 25_000 if lie == "early" else -(passed_ms % 6000)
+            core._core.clock.start(clock_ms + passed_ms + shift_ms)
         match event:
-            case Tick(now_ms, wall_ms) if lie == "early":
-                event = Tick(now_ms, wall_ms + 25_000)
-            case Tick(now_ms, wall_ms) if lie == "forever":
-                event = Tick(now_ms, wall_ms - (wall_ms - began_ms) % 6000)
             case Submit(envelope) if b"lease_vote" in envelope.body and lie != "early":
                 return Ready()
             case Received(_, Forward(envelopes)) if lie in ("censor", "delay"):

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "02846b60d7ec276f75dc28b7485ce3421bb5ce86e946fd60e79a4787febcfc13"
+GOLDEN = "68cd2d925477151cb95f052c7fa4b5ac9c777521187e0e064ba18900f269825f"
 """The digest of the state after `scenario`."""
 
 

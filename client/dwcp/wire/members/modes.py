@@ -22,7 +22,7 @@ class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
     """The network between a member and the nearest members that make up a quorum with it.
 
     None means unknown, and the report then does not count for this value. `stamp_ms` is the
-    member's clock (Unix milliseconds) and must be higher than in its last report. Round trip and
+    member's estimate of the agreed time, and must be higher than in its last report. Round trip and
     jitter are in microseconds, `loss_ppm` counts retransmitted segments per million, and `rate_bps`
     is in bits per second.
     """

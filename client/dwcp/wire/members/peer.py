@@ -354,6 +354,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
     - `proven`: the number of members of which the replica can prove that they lied in this epoch.
     - `suspect`: the leader that the replica finds too slow, if any.
+    - `clock_ms`: its reading of the cluster's clock. `wall_ms`: its wall clock, for the skew.
     """
 
     epoch: Count
@@ -366,6 +367,8 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     mute: bool = False
     proven: Count = 0
     suspect: Count | None = None
+    clock_ms: Count = 0
+    wall_ms: Count = 0
 
 
 class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):

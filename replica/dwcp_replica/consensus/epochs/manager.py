@@ -160,6 +160,8 @@ class EpochManager:
         """
         if message.epoch < core.record.epoch:
             self.send_records(core, sender, message.epoch)
+        if sender < core.n:
+            core.clock.hear(sender, message.clock_ms, message.wall_ms, core.now_ms)
         if sender < OUTSIDERS:
             if message.epoch == core.record.epoch:
                 evidence.share(core, sender, message.proven)
@@ -469,12 +471,13 @@ class EpochManager:
         Clocks are not enough to make it unique: after a power cut, both may start at the same time
         again.
         """
+        core.clock.start(max(core.log.stamp_ms, self.past.history.stamp_ms))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)
         # An answer from before the crash could name too low an epoch. The nonce keeps it from being
         # replayed (epochs.md, Damaged tail).
         if self.mute_state.reason is not None:
             drawn = draw_below(draw, 2**128).to_bytes(16, "big")
-            clock = core.now_ms.to_bytes(8, "big") + core.wall_ms.to_bytes(8, "big")
+            clock = core.now_ms.to_bytes(8, "big") + core.clock.wall_ms.to_bytes(8, "big")
             self.mute_state.set_nonce(digest("mute", drawn, clock))
 
     def on_tick(self, core: Core) -> None:

@@ -27,6 +27,7 @@ from dwcp_replica.consensus.epochs.keyring import ERASED, ErasedKey, Keys
 from dwcp_replica.consensus.epochs.mute import MuteState
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs, start_point
 from dwcp_replica.consensus.log.request_pool import RequestPool
+from dwcp_replica.consensus.state.cluster_clock import INHERITED_MS
 from dwcp_replica.consensus.state.output import Output
 from dwcp_replica.consensus.state.phase import Step
 from dwcp_replica.consensus.state_tree import StateTree
@@ -152,7 +153,9 @@ def succeed(
 
 def _carry_over(old: Core, new: Core) -> None:
     """Carry over what outlives an epoch. Requests after its last entry can be proposed again."""
-    new.set_time(old.now_ms, old.wall_ms)
+    new.set_time(old.now_ms, old.clock.wall_ms)
+    # A replica that is far behind has listened to former members, of which more than f may lie.
+    new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
     for logged in old.log.after(min(new.record.start_index, old.log.last)):

@@ -17,7 +17,6 @@ from enum import Enum
 
 import msgspec
 
-from dwcp.wire.envelope import Batch
 from dwcp.wire.members.peer import (
     Bodies,
     Election,
@@ -255,11 +254,10 @@ def lead(core: PbftCore) -> None:
             # This replica's VIEW-CHANGE is on disk, and shows that it has left the old view.
             save_election(core, election, branch.tip)
             adopted.apply(core)
-            stamp_ms = max(core.log.stamp_ms, core.wall_ms)
             # Only entries of the current view get certificates. Without this empty entry, the
             # inherited ones could not become final until a client writes (epochs.md, Prepared
             # certificate).
-            first = proposals.sign_entry(core, Batch(stamp_ms, ()))
+            first = proposals.sign_entry(core, proposals.batch_of(core))
             enter(
                 core, NewView(election, first), LogEntry.of(first), branch.tip, adoption.Adopted()
             )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.envelope import Batch
 from dwcp.wire.members.peer import (
     Elections,
     Header,
@@ -198,8 +197,7 @@ def check_votes(core: RaftCore) -> None:
     )
     # The term starts with an empty entry, because entries of earlier terms become committed only
     # through an entry of this term (Ongaro 2014, section 3.6.2).
-    stamp_ms = max(core.log.stamp_ms, core.wall_ms)
-    first = proposals.sign_entry(core, Batch(stamp_ms, ()))
+    first = proposals.sign_entry(core, proposals.batch_of(core))
     role.enter(core, election, last, LogEntry.of(first))
     leader_role.begin(core)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp_replica.consensus.core import Core
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, BEHIND_MS
 
 GAP_MS: Final = 50
 """The timestamp of an empty entry must be at least this much later than the one before."""
@@ -32,7 +33,7 @@ def wants_entry(core: Core) -> bool:
     """True if the primary should propose an empty entry now."""
     # `has_garbage` is current only once the whole log is executed. An entry that is still under way
     # may finish the compaction, and backups would then refuse another one.
-    return core.execution.applied == core.log.last and is_due(core, core.wall_ms)
+    return core.execution.applied == core.log.last and is_due(core, core.clock.ms)
 
 
 def is_late(core: Core) -> bool:
@@ -54,6 +55,6 @@ def _compaction_is_late(core: Core) -> bool:
     if not core.execution.has_garbage or core.log.last != core.execution.applied:
         return False
     # The timestamp comes from the primary's clock and is compared with this replica's. Without the
-    # skew, an honest primary with a slow clock would be replaced.
-    patience_ms = core.record.parameters.max_clock_skew_ms + core.timers.timeout_ms()
-    return core.wall_ms - core.log.stamp_ms > patience_ms
+    # tolerance, an honest primary with a slow clock would be replaced.
+    patience_ms = min(BEHIND_MS + core.timers.timeout_ms(), AHEAD_MS)
+    return core.clock.ms - core.log.stamp_ms >= patience_ms

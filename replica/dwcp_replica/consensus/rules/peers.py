@@ -29,6 +29,8 @@ def status(core: Core) -> Status:
         mute=core.mute is not None,
         proven=len(core.evidence.convicted),
         suspect=core.suspicion.suspect_at(core.now_ms),
+        clock_ms=core.clock.ms,
+        wall_ms=core.clock.wall_ms,
     )
 
 

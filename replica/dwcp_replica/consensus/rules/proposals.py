@@ -12,17 +12,20 @@ import msgspec
 from dwcp.wire.envelope import (
     MAX_ENVELOPE_BYTES,
     Batch,
+    Envelope,
     batch_digest,
     decode_batch,
     envelope_signing_bytes,
 )
 from dwcp.wire.members.peer import Entry, Header
+from dwcp.wire.members.switch import Switch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.limits import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_BYTES_MAX
 from dwcp_replica.consensus.log.request_pool import MEMBER_REQUEST_BYTES_MAX
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, BEHIND_MS, INHERITED_MS
 
 
 def may_have_batch(core: Core) -> bool:
@@ -41,17 +44,23 @@ def next_batch(core: Core) -> Batch | None:
     """
     if core.log.switches:
         return None
-    # The leader chooses the time, so that all members execute with the same one (Castro and Liskov
-    # 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time that goes
-    # back.
-    stamp_ms = max(core.log.stamp_ms, core.wall_ms)
     if core.ending.switch_wanted is not None:
-        return Batch(stamp_ms, (), core.ending.switch_wanted)
+        return batch_of(core, (), core.ending.switch_wanted)
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):
         return None
     if core.log.last > core.certificates.final and not core.pool.has_unproposed_of_clients:
         return None  # members' requests must not fill the pipeline in front of clients' requests
-    return Batch(stamp_ms, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
+    return batch_of(core, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
+
+
+def batch_of(
+    core: Core, envelopes: tuple[Envelope, ...] = (), switch: Switch | None = None
+) -> Batch:
+    """A batch with the time of this leader."""
+    # The leader chooses the time, so that all members execute with the same one (Castro and Liskov
+    # 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time that goes
+    # back.
+    return Batch(max(core.log.stamp_ms, core.clock.ms), envelopes, switch, core.clock.wall_ms)
 
 
 def sign_entry(core: Core, batch: Batch) -> Entry:
@@ -108,14 +117,13 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
 
 
 def is_skewed(core: Core, stamp_ms: int) -> bool:
-    """True if an entry's timestamp is too far from this replica's clock.
+    """True if an entry's timestamp is too far from this replica's clock (cluster_clock.py).
 
     A timestamp in the future may repeat that of the entry before, because the agreed time cannot go
     back. An old one may not, or a liar could stop the agreed time, and no session would expire.
     """
-    limit_ms = core.record.parameters.max_clock_skew_ms
-    latest_ms = max(core.wall_ms + limit_ms, core.log.stamp_ms)
-    return not core.wall_ms - limit_ms <= stamp_ms <= latest_ms
+    latest_ms = max(core.clock.ms + AHEAD_MS, core.log.stamp_ms)
+    return not core.clock.ms - BEHIND_MS <= stamp_ms <= latest_ms
 
 
 def check_envelopes(core: Core, batch: Batch) -> str | None:
@@ -186,7 +194,7 @@ def stamp_follows(core: Core, before_ms: int, first: LogEntry) -> bool:
 
     It may be old, because a NEW-VIEW can arrive late.
     """
-    limit_ms = core.wall_ms + core.record.parameters.max_clock_skew_ms
+    limit_ms = core.clock.ms + AHEAD_MS
     return first.stamp_ms == before_ms or before_ms < first.stamp_ms <= limit_ms
 
 
@@ -206,9 +214,8 @@ def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
         return None
     if is_padded(batch, entry.body):
         return None
-    # Twice the skew: the member that accepted the entry allowed it once, and its clock may be ahead
-    # of this one. There is no check against an old time, because the entry may be old and final.
-    latest_ms = core.wall_ms + 2 * core.record.parameters.max_clock_skew_ms
+    # There is no check against an old time, because the entry may be old and final.
+    latest_ms = core.clock.ms + INHERITED_MS
     if not stamp_ms <= batch.stamp_ms <= max(latest_ms, stamp_ms):
         return None
     # A lying leader can sign an entry with forged requests and show it in its own VIEW-CHANGE or

@@ -73,13 +73,9 @@ def _order_fault(membership: Membership, order: AdminSwitch) -> str | None:
 def settings_fault(record: EpochRecord, order: SettingsOrder) -> str | None:
     """Check whether these parameters may follow those of `record`. Returns None if they may.
 
-    `fast_reads` and the clock skew never change, because clients and old log entries rely on them.
+    `fast_reads` never changes, because clients rely on it.
     """
-    old, new = record.parameters, order.parameters
-    is_unchanged = (old.fast_reads, old.max_clock_skew_ms) == (
-        new.fast_reads,
-        new.max_clock_skew_ms,
-    )
+    is_unchanged = record.parameters.fast_reads == order.parameters.fast_reads
     return None if is_unchanged else "switch-parameters"
 
 

@@ -85,6 +85,7 @@ class Admission:
         self.replies = ReplyRoutes()
         self._signatures = SignatureFinder(genesis, record)
         self.replies.announce(record.epoch)
+        self.replies.note_time(store.stamp_ms)
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine
@@ -201,6 +202,7 @@ class Admission:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these requests."""
+        self.replies.note_time(self._store.stamp_ms)
         shared: list[Outcome] = []
         for outcome in outcomes:
             since = self._rules.forget(outcome.request)

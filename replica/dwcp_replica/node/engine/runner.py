@@ -196,6 +196,16 @@ class Engine:
         return self._core.record
 
     @property
+    def clock_ms(self) -> int:
+        """This replica's reading of the cluster's clock."""
+        return self._core.clock_ms
+
+    @property
+    def clock_skew_ms(self) -> int | None:
+        """How far this replica's wall clock is ahead of those of most members."""
+        return self._core.clock_skew_ms
+
+    @property
     def takes_part(self) -> bool:
         """True while this replica takes part in a view (Replica.takes_part)."""
         return self._core.takes_part

@@ -124,10 +124,9 @@ def test_parameters_and_protocol_change_for_all_members_at_once() -> None:
     assert talk.replicas[0].status().record.parameters == wanted
 
 
-@pytest.mark.parametrize("change", [{"fast_reads": True}, {"max_clock_skew_ms": 1}])
-def test_an_order_cannot_change_fast_reads_or_the_clock_skew(change: dict[str, int]) -> None:
+def test_an_order_cannot_change_fast_reads() -> None:
     talk = Conversation()
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
-    wanted = msgspec.structs.replace(talk.genesis.parameters, **change)
+    wanted = msgspec.structs.replace(talk.genesis.parameters, fast_reads=True)
     order = settings_order(chain, web, talk.admin, wanted, "pbft")
     assert switch_fault(talk.replicas[0]._core.membership, order) == "switch-parameters"

@@ -368,7 +368,7 @@ BAD_SWITCHES: dict[str, Callable[[Conversation], object]] = {
 @pytest.mark.parametrize("reason", BAD_SWITCHES)
 def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
     talk = served()
-    batch = Batch(WALL_MS + talk.now_ms, (), BAD_SWITCHES[reason](talk))  # type: ignore[arg-type]
+    batch = Batch(talk.now_ms, (), BAD_SWITCHES[reason](talk))  # type: ignore[arg-type]
     ready = talk.replicas[1].step(Received(0, proposal(talk, batch)))
     reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
     assert reasons in ([reason], ["body"])
@@ -378,9 +378,9 @@ def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
 def test_a_padded_switch_is_refused() -> None:
     """Every SEAL includes it, and a quorum of SEALs must fit in one frame."""
     talk = served()
-    stamp_ms = WALL_MS + talk.now_ms
+    stamp_ms = talk.now_ms
     honest = proposal(talk, Batch(stamp_ms, (), order(talk)))
-    padded = proposal(talk, [stamp_ms, (), order(talk), bytes(3_000_000)])  # type: ignore[arg-type]
+    padded = proposal(talk, [stamp_ms, (), order(talk), 0, bytes(3_000_000)])  # type: ignore[arg-type]
     for message, reasons in ((padded, ["body"]), (honest, [])):
         ready = talk.replicas[1].step(Received(0, message))
         assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == reasons

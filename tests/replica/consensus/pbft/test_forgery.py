@@ -22,7 +22,7 @@ from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import MessageRefused, Received
 from dwcp_sim.world.crypto import HashSigner
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 
 STRANGER = HashSigner(digest("stranger"))
 
@@ -46,7 +46,7 @@ def proposal(
 ) -> PrePrepare:
     """A proposal for index 1 of view 1, signed by `signer`, with some fields changed."""
     scope = scope_of(talk.genesis, talk.genesis)
-    content = content or Batch(WALL_MS + talk.now_ms, (talk.envelope("a", "1"),))
+    content = content or Batch(talk.now_ms, (talk.envelope("a", "1"),))
     body = msgspec.msgpack.encode(content)
     header = Header(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
     header = msgspec.structs.replace(header, **changes)  # type: ignore[arg-type]
@@ -78,21 +78,17 @@ Change = Callable[[Conversation], PrePrepare]
         (lambda t: proposal(t, t.signers[0], index=10_000), "watermark"),
         (lambda t: proposal(t, t.signers[0], prev=digest("elsewhere")), "prev"),
         (lambda t: proposal(t, t.signers[0], batch=digest("other")), "digest"),
-        (lambda t: proposal(t, t.signers[0], Batch(WALL_MS + t.now_ms, ())), "empty"),
+        (lambda t: proposal(t, t.signers[0], Batch(t.now_ms, ())), "empty"),
         (
-            lambda t: proposal(t, t.signers[0], Batch(WALL_MS + 9**9, (t.envelope("a", "1"),))),
+            lambda t: proposal(t, t.signers[0], Batch(9**9, (t.envelope("a", "1"),))),
             "skew",
         ),
         (
-            lambda t: proposal(
-                t, t.signers[0], Batch(WALL_MS + t.now_ms, (t.envelope("a", "1", STRANGER),))
-            ),
+            lambda t: proposal(t, t.signers[0], Batch(t.now_ms, (t.envelope("a", "1", STRANGER),))),
             "client",
         ),
         (
-            lambda t: proposal(
-                t, t.signers[0], Batch(WALL_MS + t.now_ms, (tampered(t.envelope("a", "1")),))
-            ),
+            lambda t: proposal(t, t.signers[0], Batch(t.now_ms, (tampered(t.envelope("a", "1")),))),
             "client-signature",
         ),
         (lambda t: proposal(t, t.signers[0], twice(t)), "twice"),
@@ -117,7 +113,7 @@ def test_a_bad_proposal_is_refused(make: Change, reason: str) -> None:
 
 def twice(talk: Conversation) -> Batch:
     """If an envelope ran twice at one index, honest members would give two different answers."""
-    return Batch(WALL_MS + talk.now_ms, (talk.envelope("a", "1"),) * 2)
+    return Batch(talk.now_ms, (talk.envelope("a", "1"),) * 2)
 
 
 def tampered(envelope: Envelope) -> Envelope:

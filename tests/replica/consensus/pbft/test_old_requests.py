@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dwcp.wire.envelope import Batch
 from dwcp.wire.members.peer import PrePrepare
-from support.consensus.conversation import WALL_MS
 from support.consensus.scripted_liar import ScriptedLiar
 
 
@@ -16,7 +15,7 @@ def test_a_primary_cannot_fill_the_log_with_old_requests() -> None:
     envelope = stage.envelope("a", "1")
     prev = stage.genesis.start_hash
     for index in range(1, 11):
-        batch = Batch(WALL_MS + stage.now_ms, (envelope,))
+        batch = Batch(stage.now_ms, (envelope,))
         entry = stage.entry(1, index, prev, batch)
         prev = entry.header.hash()
         stage.tell([1, 2, 3], PrePrepare(entry))

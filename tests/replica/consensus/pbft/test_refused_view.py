@@ -20,7 +20,7 @@ from dwcp.wire.members.peer import (
     vote_signing_bytes,
 )
 from dwcp.wire.records import scope_of
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 
 
@@ -49,7 +49,7 @@ def test_a_refused_new_view_changes_nothing() -> None:
     twice."""
     talk = Conversation(n=7, timeout_ms=4000)
     talk.down |= {0, 1}
-    start, now = talk.genesis.start_hash, WALL_MS + talk.now_ms
+    start, now = talk.genesis.start_hash, talk.now_ms
     first = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "1"),)))
     talk.receive(6, 0, PrePrepare(first))
     changes = {m: signed_change(talk, m, 2) for m in (0, 1)}
@@ -79,7 +79,7 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
     prev = stage.genesis.start_hash
     entries: list[Entry] = []
     for index in range(1, 16):
-        batch = Batch(WALL_MS + stage.now_ms, (stage.envelope("k", str(index)),))
+        batch = Batch(stage.now_ms, (stage.envelope("k", str(index)),))
         entry = stage.entry(1, index, prev, batch)
         prev = entry.header.hash()
         entries.append(entry)
@@ -121,7 +121,7 @@ def test_an_entry_with_the_same_envelope_twice_is_refused() -> None:
     two answers, so clients would mistake the honest replicas that sign both for liars."""
     stage = ScriptedLiar(liar=0)
     envelope = stage.envelope("a", "1")
-    batch = Batch(WALL_MS + stage.now_ms, (envelope, envelope))
+    batch = Batch(stage.now_ms, (envelope, envelope))
     entry = stage.entry(1, 1, stage.genesis.start_hash, batch)
     stage.tell([1, 2, 3], PrePrepare(entry))
     stage.deliver()

@@ -99,7 +99,7 @@ def test_a_certificate_of_a_dropped_branch_leaves_a_view_change_valid() -> None:
 
 def fork(stage: ScriptedLiar) -> list[ViewChange]:
     """Three final entries, then branch A on members 1 and 3 (prepared only on 3), and branch B."""
-    stamp = WALL_MS + stage.now_ms
+    stamp = stage.now_ms
     prev = stage.genesis.start_hash
     for index in range(1, 4):
         batch = Batch(stamp, (stage.envelope("k", str(index)),))

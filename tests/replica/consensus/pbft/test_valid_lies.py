@@ -9,7 +9,7 @@ from dwcp.wire.members.peer import Forward, PrePrepare
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import Submit, Suspect
 from dwcp_replica.consensus.rules import peers
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 
 both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -96,7 +96,7 @@ def test_a_members_own_request_is_executed(protocol: Protocol) -> None:
 
 def test_an_entry_with_two_requests_of_one_member_is_refused() -> None:
     stage = ScriptedLiar(liar=0)
-    batch = Batch(WALL_MS + stage.now_ms, own(stage, 0, 2))
+    batch = Batch(stage.now_ms, own(stage, 0, 2))
     stage.tell([1], PrePrepare(stage.entry(1, 1, stage.genesis.start_hash, batch)))
     assert stage.replicas[1].status().last == 0
 

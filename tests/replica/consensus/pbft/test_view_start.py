@@ -36,7 +36,7 @@ def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
     entry lies above `high`, and every vote for it is refused as "watermark", in this and all later
     views."""
     stage = ScriptedLiar(liar=0, interval=4)
-    empty = Batch(WALL_MS, ())
+    empty = Batch(0, ())
     headers: list[Header] = []
     prev = stage.genesis.start_hash
     for index in range(1, 41):
@@ -83,7 +83,7 @@ def test_a_body_too_large_to_fetch_does_not_stop_the_cluster() -> None:
     it."""
     stage = ScriptedLiar(liar=0)
     envelopes = tuple(stage.envelope("big", "x" * 1_000_000) for _ in range(10))
-    batch = Batch(WALL_MS + stage.now_ms, envelopes)
+    batch = Batch(stage.now_ms, envelopes)
     entry = stage.entry(1, 1, stage.genesis.start_hash, batch)
     stage.bodies.clear()
     stage.tell([1, 3], PrePrepare(entry))
@@ -95,9 +95,9 @@ def test_a_padded_first_entry_is_refused() -> None:
     """A decoder skips unknown fields, but 15 MB of them would not fit in any other frame."""
     stage = ScriptedLiar(liar=1)
     start = Point(0, stage.genesis.start_hash, 0)
-    honest = stage.entry(2, 1, start.hash, Batch(WALL_MS, ()))
+    honest = stage.entry(2, 1, start.hash, Batch(0, ()))
     assert isinstance(first_entry(start, honest), LogEntry)
-    padded = msgspec.msgpack.encode([WALL_MS, [], None, bytes(1000)])
+    padded = msgspec.msgpack.encode([0, [], None, 0, bytes(1000)])
     header = msgspec.structs.replace(honest.header, batch=batch_digest(padded))
     assert first_entry(start, Entry(header, padded)) == "body"
 
@@ -157,7 +157,7 @@ def test_empty_bodies_answers_cause_no_storm_of_requests() -> None:
     waited for bodies ask everyone again immediately. With empty answers, a liar could keep that
     member and all its peers busy at network speed."""
     stage = ScriptedLiar(liar=0, timeout_ms=4000)
-    entry = stage.entry(1, 1, stage.genesis.start_hash, Batch(WALL_MS, ()))
+    entry = stage.entry(1, 1, stage.genesis.start_hash, Batch(0, ()))
     stage.bodies.clear()  # nobody can serve this body
     stage.tell(stage.honest, stage.change(2, (entry.header,)))
     stage.hand_over(0)

@@ -72,7 +72,7 @@ class LogBuilder:
         for index, term in places:
             assert index == len(chain) + 1, "a log has no gaps"
             prev = chain[-1].header.hash() if chain else self.genesis.start_hash
-            body = msgspec.msgpack.encode(Batch(WALL_MS + index, ()))
+            body = msgspec.msgpack.encode(Batch(index, ()))
             header = Header(0, term, index, batch_digest(body), prev, bytes(64))
             sig = self.talk.signers[self.genesis.primary(term)].sign(
                 header.signing_bytes(self.scope)

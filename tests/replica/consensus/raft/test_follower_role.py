@@ -47,7 +47,7 @@ def cluster(n: int = 4) -> Conversation:
 def entry(talk: Conversation, signer: int, **changes: int | bytes) -> Entry:
     """An entry that follows the leader's first one, with some fields changed, signed."""
     below = talk.replicas[0]._core.log.tip
-    body = msgspec.msgpack.encode(Batch(WALL_MS + talk.now_ms, (talk.envelope("b", "2"),)))
+    body = msgspec.msgpack.encode(Batch(talk.now_ms, (talk.envelope("b", "2"),)))
     header = Header(0, 1, below.index + 1, batch_digest(body), below.hash, bytes(64))
     header = msgspec.structs.replace(header, **changes)  # type: ignore[arg-type]
     scope = scope_of(talk.genesis, talk.genesis)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import pytest
 
@@ -9,7 +11,8 @@ from dwcp.wire.envelope import Batch, batch_digest
 from dwcp.wire.members.peer import Entry, Header, PrePrepare
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.rules.empty_entries import GAP_MS
-from support.consensus.conversation import WALL_MS, Conversation
+from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS
+from support.consensus.conversation import Conversation
 
 
 def talk_with_garbage() -> Conversation:
@@ -61,15 +64,15 @@ def test_a_liar_cannot_fill_the_log_with_empty_entries() -> None:
 
 
 def test_a_primary_whose_clock_stands_still_is_replaced() -> None:
-    """Its clock stands still. The others wait for the allowed clock skew plus a timeout."""
+    """The others wait for as long as its clock may be behind, plus a timeout."""
     talk = talk_with_garbage()
-    skew_ms = talk.genesis.parameters.max_clock_skew_ms
-    talk.clock_behind_ms[0] = 10 * skew_ms
-    talk.wait(skew_ms)
+    stopped: Any = talk.replicas[0]._core.clock
+    stopped.run = stopped.hear = lambda *_: None
+    talk.wait(BEHIND_MS)
     assert [replica.status().view for replica in talk.replicas] == [1] * 4
     talk.wait(2000)
     assert {replica.status().view for replica in talk.replicas[1:]} == {2}
-    assert {replica._core.log.stamp_ms > WALL_MS + skew_ms for replica in talk.replicas} == {True}
+    assert all(replica._core.log.stamp_ms > BEHIND_MS for replica in talk.replicas)
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -78,10 +81,8 @@ def test_a_leader_cannot_stop_the_agreed_time_by_repeating_a_timestamp(protocol:
     talk.submit(0, "k", "on time")
     talk.deliver()
     last = talk.replicas[1].status().last
-    for member in (1, 2, 3):  # time passes for all but the leader
-        talk.clock_behind_ms[member] = -2 * talk.genesis.parameters.max_clock_skew_ms
-    talk.clock_behind_ms[0] = 1000
-    talk.wait(50)
+    for replica in talk.replicas[1:]:  # time passes for all but the leader
+        replica._core.clock.start(BEHIND_MS + 1000)
     talk.submit(0, "k", "with the old timestamp")
     talk.deliver()
     assert [replica.status().last for replica in talk.replicas] == [last + 1, last, last, last]

@@ -22,7 +22,6 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.members.state import StableCheckpoint
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import Received, TransferDone
-from support.consensus.conversation import WALL_MS
 from support.consensus.stateful import Stateful
 
 VICTIM = 3
@@ -54,7 +53,7 @@ class TwoChains:
         prev, entries = genesis.start_hash, []
         for index in range(1, length + 1):
             envelope = self.talk.envelope(f"other {index}", "x")
-            body = msgspec.msgpack.encode(Batch(WALL_MS + self.talk.now_ms, (envelope,)))
+            body = msgspec.msgpack.encode(Batch(self.talk.now_ms, (envelope,)))
             unsigned = Header(0, 1, index, batch_digest(body), prev, bytes(64))
             signed = unsigned.signing_bytes(scope_of(genesis, genesis))
             sig = self.talk.signers[LIAR].sign(signed)

@@ -1,0 +1,89 @@
+"""The cluster's clock: the time since genesis, as this replica counts it. No wall clock moves it.
+
+The leader writes its reading into each entry (Castro and Liskov 1999, §4.6), and backups compare
+it with their own (rules/proposals.py). Readings stay close together by four rules:
+
+1. The clock runs with the engine's monotonic time, but at most `AHEAD_MS` beyond the last final
+   entry. After a restart it continues from the log, so it cannot be further behind than that. An
+   idle cluster writes an entry in time (store/lease_voter.py). A longer outage does not count.
+2. It moves forward to a reading that f+1 other members have reached. One of them is honest, and a
+   delayed reading is only too low. So the clock never passes that of the fastest honest member.
+3. It moves back if f+1 other members stay behind for a while, which corrects a clock that runs
+   fast. The wait lets rule 2 act first, or a liar could make two members swap readings forever.
+4. It is at most `INHERITED_MS` behind the last final entry. It does not follow entries more
+   closely, because a lying leader could then use the tolerance again with every entry or view.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dwcp.wire.envelope import WALL_MS_MAX
+
+AHEAD_MS: Final = 40_000
+"""How far a proposal may be ahead of a backup's clock, and a clock of the last final entry."""
+BEHIND_MS: Final = 20_000
+"""How far a proposal may be behind a backup's clock."""
+INHERITED_MS: Final = 2 * AHEAD_MS
+"""How far an entry of an earlier view may be ahead: the clock that accepted it may be ahead too."""
+CLOSE_MS: Final = 5000
+"""A reading that is behind by less may only have been delayed."""
+
+
+class ClusterClock:
+    """This replica's reading, and those of the other members of the epoch, by their numbers.
+
+    A reading counts for `timeout_ms`, which spans several heartbeats.
+    """
+
+    def __init__(self, f: int, timeout_ms: int) -> None:
+        self._f = f
+        self._timeout_ms = timeout_ms
+        self.ms = 0
+        """The reading. It can go back, unlike the agreed time in the log."""
+        self.wall_ms = 0
+        """This machine's Unix time. It is only passed on, for people to read."""
+        self._readings: dict[int, tuple[int, int]] = {}
+        """Each member's last reading, and the engine's time when it arrived."""
+        self._ahead_since_ms: int | None = None
+        self.wall_offsets_ms: dict[int, int] = {}
+        """How far this machine's wall clock was ahead of each member's, at its last status."""
+
+    def start(self, stamp_ms: int) -> None:
+        """Continue from this time, in a new process or a new epoch."""
+        self.ms = stamp_ms
+
+    def run(self, passed_ms: int, final_ms: int, wall_ms: int) -> None:
+        """Let time pass (rules 1 and 4). `final_ms` is the agreed time of the last final entry."""
+        self.ms = max(
+            self.ms, min(self.ms + passed_ms, final_ms + AHEAD_MS), final_ms - INHERITED_MS
+        )
+        self.wall_ms = min(max(wall_ms, 0), WALL_MS_MAX)
+
+    def hear(self, member: int, reading_ms: int, wall_ms: int, now_ms: int) -> None:
+        """Take another member's clocks from its status (rules 2 and 3)."""
+        self._readings[member] = (reading_ms, now_ms)
+        self.wall_offsets_ms[member] = self.wall_ms - wall_ms
+        recent = [one for one in self._readings.values() if now_ms - one[1] <= self._timeout_ms]
+        if len(recent) <= self._f:
+            self._ahead_since_ms = None
+            return
+        self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f])
+        lowest_ms = sorted(ms + now_ms - at_ms for ms, at_ms in recent)[self._f]
+        # Without liars, all members follow the highest reading, so none stays ahead.
+        if not self._f or self.ms - lowest_ms <= CLOSE_MS:
+            self._ahead_since_ms = None
+        elif self._ahead_since_ms is None:
+            self._ahead_since_ms = now_ms
+        elif now_ms - self._ahead_since_ms > self._timeout_ms:
+            self.ms, self._ahead_since_ms = lowest_ms, None
+
+    def skew_ms(self, n: int, now_ms: int) -> int | None:
+        """How far this machine's wall clock is ahead of a majority of the `n` members.
+
+        Negative if it is behind, and None if too few members are heard. A minority cannot change
+        the result, so a liar cannot make an honest member look wrong.
+        """
+        recent = (m for m, one in self._readings.items() if now_ms - one[1] <= self._timeout_ms)
+        offsets = sorted([0, *(self.wall_offsets_ms[member] for member in recent)], key=abs)
+        return offsets[len(offsets) // 2] if len(offsets) > max(n // 2, 2 * self._f) else None
