@@ -43,6 +43,7 @@ class Proof(Struct, frozen=True, rename="camel"):
 
 class _Published(Struct, frozen=True):
     proof: bytes
+    record: bytes = b""
 
 
 _decode_published: Callable[[bytes], list[_Published]] = json_decoder_of(list[_Published])
@@ -55,8 +56,8 @@ async def proofs(cluster: Epochs) -> list[Proof]:
     async with aiohttp.ClientSession(timeout=timeout) as http:
         published = await asyncio.gather(*(_ask(http, member) for member in cluster.record.members))
     by_key: dict[bytes, Proof] = {}
-    for encoded in {one.proof for some in published for one in some}:
-        proof = _checked(cluster, encoded)
+    for shown in {one for some in published for one in some}:
+        proof = _checked(cluster, shown)
         if proof is not None:
             by_key.setdefault(proof.key, proof)
     return sorted(by_key.values(), key=lambda proof: proof.member)
@@ -71,14 +72,14 @@ async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Published]:
         return []
 
 
-def _checked(cluster: Epochs, encoded: bytes) -> Proof | None:
+def _checked(cluster: Epochs, shown: _Published) -> Proof | None:
     try:
-        proof: Evidence = _decode_proof(encoded)
+        proof: Evidence = _decode_proof(shown.proof)
     except msgspec.DecodeError:
         return None
-    if proof.first.epoch >= len(cluster.epochs):
+    record = cluster.chain.record_for_proof(proof.first.epoch, shown.record)
+    if record is None:
         return None
-    record = cluster.epochs[proof.first.epoch]
     # A lying member can publish anything, and must not get an honest one accused.
     number = _liar_of(cluster.genesis, record, proof)
     if number is None:

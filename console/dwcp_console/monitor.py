@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp._net.fetch_status import ASK_S_MAX, NoReportError, ask
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
 from dwcp_console.overview import (
@@ -51,8 +52,8 @@ class Epochs(Protocol):
         """The newest record."""
 
     @property
-    def epochs(self) -> Sequence[EpochRecord]:
-        """All records."""
+    def chain(self) -> RecordChain:
+        """The records that are kept."""
 
     def heard_of(self, epoch: int) -> None:
         """Fetch the records up to this epoch soon."""
@@ -162,7 +163,7 @@ class Monitor:
         now_s, at_ms, before = time.monotonic(), _now_ms(), self._last
         current = fill_gaps(before, current)
         if before is None:
-            for record in self.cluster.epochs[-EPOCHS_MAX:]:
+            for record in self.cluster.chain.records[-EPOCHS_MAX:]:
                 count = len(record.members)
                 self._events.append(epoch_began(record.epoch, record.protocol, count, None))
             self._events.append(Event(at_ms, "view", _first_event_text(current)))

@@ -334,7 +334,8 @@ class Simulation:
         """Start a new machine that is not a member yet. It gets the epoch records."""
         me = len(self.hosts)
         furthest = max(self.hosts, key=lambda host: host.epoch)
-        known = furthest.core.certified[: furthest.epoch]  # only those that are on its disk
+        # only those that are on its disk
+        known = tuple(one for one in furthest.core.certified if one.record.epoch <= furthest.epoch)
         signer = self._keys.signer(self._key_rng.randbytes(32))
         host = Host(
             self.world,

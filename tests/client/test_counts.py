@@ -27,6 +27,7 @@ from dwcp.wire.documents.frontiers import Frontier, FrontierVote
 from dwcp.wire.documents.operations import Operation
 from dwcp.wire.envelope import Batch, Busy, Envelope, Rejected, Reply, signed_refusal
 from dwcp.wire.envelope import reply_signing_bytes as reply_bytes
+from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.members.modes import NetworkReport
 from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
@@ -73,9 +74,7 @@ class History:
         if change.keeps_names:
             pairs = zip(self.genesis.members, members, strict=True)
             members = [replace(old, identity=new.identity) for old, new in pairs]
-        self.next = replace(
-            self.genesis, epoch=1, previous=self.genesis.hash(), members=tuple(members)
-        )
+        self.next = successor(self.genesis, members=tuple(members))
         self.scopes = [scope_of(self.genesis, record) for record in self.records]
         signed = slot_signing_bytes(self.scopes[0], "slot-commit", 0, 0, self.next.hash())
         votes = (VoteSig(n, KEYS.signers[key].sign(signed)) for n, key in enumerate(change.before))

@@ -87,7 +87,10 @@ def anchor(data_dir: Path) -> None:
 @RESULT
 @exit_on_admin_errors()
 def verify_chain(data_dir: Path, file: Path | None) -> None:
-    """Verify each epoch record against the previous one, without trusting any replica."""
+    """Verify the epoch records from genesis on, without trusting any replica.
+
+    Old epochs are listed only if they changed the members, the clients or the admin key.
+    """
     signed = load_genesis(data_dir)
     chain = asyncio.run(newest_chain(signed.record, data_dir, warn))
     if file is None:

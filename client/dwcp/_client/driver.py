@@ -37,6 +37,7 @@ from dwcp.results import Header
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.hello import EpochNotice, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
@@ -310,9 +311,9 @@ class Driver:
         return self._core.checker.records.current
 
     @property
-    def epochs(self) -> Sequence[EpochRecord]:
-        """All verified epoch records from genesis on, indexed by epoch."""
-        return self._core.checker.records.records
+    def chain(self) -> RecordChain:
+        """The verified epoch records."""
+        return self._core.checker.records
 
     def heard_of(self, epoch: int) -> None:
         """Fetch the records up to an epoch that f+1 members have reported."""

@@ -134,9 +134,9 @@ NOTHING: Final = Finding()
 class ReplyChecker:
     """Knows the epoch records that were verified, and checks what their members sign.
 
-    `peers` are all members of all records, in the order in which the client learned of them. A
-    member's position in it is its number. `members`, `f`, `quorum` and `needed` come from the
-    newest record. A request through the log needs `needed` equal replies.
+    `peers` are the members of the records that the client has used, in the order in which it met
+    them. A member's position in it is its number. `members`, `f`, `quorum` and `needed` come from
+    the newest record. A request through the log needs `needed` equal replies.
     """
 
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
@@ -150,6 +150,7 @@ class ReplyChecker:
 
     def enter(self, record: EpochRecord) -> None:
         """Use this record from now on."""
+        self._scopes.clear()
         members = len(record.members)
         self.f = liars(members, record.trust)
         self.quorum = quorum(members, record.trust)
@@ -201,8 +202,8 @@ class ReplyChecker:
         """Add later epoch records. Returns why one is invalid, or None."""
         before = self.records.current.epoch
         fault = self.records.extend(certified)
-        for record in self.records.records[before + 1 :]:
-            self.enter(record)
+        if self.epoch > before:
+            self.enter(self.records.current)
         return fault
 
     def counted(self, by_member: dict[int, _T]) -> dict[int, _T]:

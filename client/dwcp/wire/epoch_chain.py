@@ -3,6 +3,10 @@
 A quorum of each epoch's members certifies the next record. Anyone who trusts one record can
 therefore verify all later ones (epochs.md, Changing members).
 
+A chain may have gaps. Members, clients and the admin key are an epoch's *configuration*. As long as
+it stays the same, the same keys certify every record, so any of them can be verified directly. A
+chain therefore keeps only the records that changed the configuration, and the most recent ones.
+
 Stolen keys of removed members could sign a different successor of their old epoch. A client that
 was offline therefore starts from a fresh anchor: the hash of the current record, signed with the
 admin key. Without an anchor, the chain can be trusted only if no quorum of old keys was stolen.
@@ -12,7 +16,11 @@ Pure: no clock, no randomness, no I/O.
 
 from __future__ import annotations
 
+import zlib
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -20,9 +28,14 @@ from msgspec import Struct
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member, SignedGenesis, scope_of
-from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier
+from dwcp.wire.records import EpochRecord, Member, SignedGenesis
+from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier, digest
 
+RECENT_MAX: Final = 64
+"""A chain keeps this many of the newest records, besides those that changed the configuration."""
+PLAIN_BYTES_MAX: Final = 64 * 1024
+FILE_BYTES_MAX: Final = 256 * 1024 * 1024
+"""A larger file of records is compressed, and may expand to this size."""
 STOLEN_KEYS = (
     "verified from genesis alone: stolen keys of former members could have forged this "
     "chain. To rule that out, pass an anchor that is signed with the admin key"
@@ -30,15 +43,16 @@ STOLEN_KEYS = (
 
 
 class Anchor(Struct, frozen=True):
-    """The hash of the record of `epoch`, signed with the cluster's admin key."""
+    """The hash and the configuration digest of an epoch's record, signed with the admin key."""
 
     epoch: Count
     record: Hash
+    configuration: Hash
     sig: Signature
 
     def signing_bytes(self, genesis: bytes) -> bytes:
         """The bytes that the admin signs. `genesis` is the hash of the genesis record."""
-        payload = self.epoch.to_bytes(8, "big") + self.record
+        payload = self.epoch.to_bytes(8, "big") + self.record + self.configuration
         return Scope(genesis, self.record).signing_bytes("anchor", payload)
 
 
@@ -55,43 +69,86 @@ class Invitation(Struct, frozen=True):
 
 
 class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
-    """All records after genesis, as stored in a file. A wire message holds only some of them."""
+    """Records after genesis, as stored in a file. A file may hold more than a wire message."""
 
     records: tuple[CertifiedRecord, ...] = ()
+    compressed: bytes = b""
+    """In place of many records: a file with them, compressed with zlib."""
 
 
 _decode_file: Callable[[bytes], RecordsFile] = decoder_of(RecordsFile)
+_decode_record: Callable[[bytes], EpochRecord] = decoder_of(EpochRecord)
 
 
 def records_file(certified: Iterable[CertifiedRecord]) -> bytes:
     """The bytes of a file of epoch records."""
-    return msgspec.msgpack.encode(RecordsFile(tuple(certified)))
+    plain = msgspec.msgpack.encode(RecordsFile(tuple(certified)))
+    if len(plain) <= PLAIN_BYTES_MAX:
+        return plain
+    # Each record repeats all members and clients, and the file must fit into a Secret.
+    return msgspec.msgpack.encode(RecordsFile(compressed=zlib.compress(plain)))
 
 
 def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
     """Decode a file of epoch records without verifying them. Raises msgspec.DecodeError."""
-    return _decode_file(file).records
+    decoded = _decode_file(file)
+    if not decoded.compressed:
+        return decoded.records
+    try:
+        plain = zlib.decompressobj().decompress(decoded.compressed, FILE_BYTES_MAX)
+    except zlib.error as error:
+        raise msgspec.DecodeError(str(error)) from None
+    return _decode_file(plain).records
+
+
+def _configuration(record: EpochRecord) -> tuple[object, ...]:
+    return (record.members, record.clients, record.admin)
+
+
+def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:
+    """The digest that `record` has if no epoch between the two changed the configuration."""
+    if _configuration(record) == _configuration(previous):
+        return previous.configuration
+    change = msgspec.msgpack.encode((record.epoch, _configuration(record)))
+    return digest("configuration", previous.configuration, change)
+
+
+def _contradicts_itself(record: EpochRecord) -> bool:
+    numbers = (record.leader, *record.barred)
+    return max(numbers) >= len(record.members) or record.leader in record.barred
+
+
+def successor(previous: EpochRecord, **changes: Any) -> EpochRecord:
+    """The record of the next epoch, with other values for the fields in `changes`."""
+    record = msgspec.structs.replace(
+        previous, epoch=previous.epoch + 1, previous=previous.hash(), **changes
+    )
+    return msgspec.structs.replace(record, configuration=_configuration_digest(previous, record))
 
 
 def successor_fault(
     genesis: EpochRecord, previous: EpochRecord, certified: CertifiedRecord, verifier: Verifier
 ) -> str | None:
-    """Check a record against the one before it. Returns what is wrong, or None if it is valid."""
+    """Check a record against an earlier one. Returns what is wrong, or None if it is valid.
+
+    The epochs between the two must have the configuration of `previous`.
+    """
     record = certified.record
-    # Only the members of the epoch just before may decide. If records could skip an epoch, removed
-    # members could appoint the next ones (epochs.md, Changing members).
-    if record.epoch != previous.epoch + 1 or record.previous != previous.hash():
+    is_next = record.epoch == previous.epoch + 1
+    if record.epoch <= previous.epoch or (is_next and record.previous != previous.hash()):
         return f"record {record.epoch} does not follow record {previous.epoch}"
+    # Only the members of the epoch just before may decide. After a change of members, a quorum of
+    # the earlier ones may have voted for a record that was never decided (epochs.md, The chain of
+    # records).
+    if record.configuration != _configuration_digest(previous, record):
+        return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
     # Not even a quorum may replace the admin key, because anchors depend on it.
     if (record.cluster_id, record.admin) != (genesis.cluster_id, genesis.admin):
         return f"record {record.epoch} belongs to another cluster"
-    if record.start_index < previous.start_index or record.leader >= len(record.members):
+    if record.start_index < previous.start_index or _contradicts_itself(record):
         return f"record {record.epoch} contradicts itself"
-    if any(m >= len(record.members) for m in record.barred) or record.leader in record.barred:
-        return f"record {record.epoch} contradicts itself"
-    signed = slot_signing_bytes(
-        scope_of(genesis, previous), "slot-commit", previous.epoch, certified.view, record.hash()
-    )
+    scope, ended = Scope(genesis.hash(), record.previous), record.epoch - 1
+    signed = slot_signing_bytes(scope, "slot-commit", ended, certified.view, record.hash())
     members = previous.members
     voters = [vote.member for vote in certified.votes]
     # One liar must not fill a quorum by repeating its vote.
@@ -114,15 +171,25 @@ def signer_name(member: Member, newest: EpochRecord) -> str:
     return f"{member.name}'s former key" if is_replaced else member.name
 
 
-class RecordChain:
-    """The records that were verified so far, from genesis on."""
+_EPOCH: Final = attrgetter("epoch")
 
-    def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
+
+class RecordChain:
+    """Verified records in the order of their epochs, from genesis on.
+
+    It has every record that changed the configuration, and at most RECENT_MAX others. With
+    `keeps_all`, records stay until `prune` is called.
+    """
+
+    def __init__(
+        self, genesis: EpochRecord, verifier: Verifier, *, keeps_all: bool = False
+    ) -> None:
         assert genesis.epoch == 0, "a chain starts at genesis"
         self.genesis = genesis
         self.certified: list[CertifiedRecord] = []
         self._records = [genesis]
         self._verifier = verifier
+        self._keeps_all = keeps_all
 
     @property
     def current(self) -> EpochRecord:
@@ -131,50 +198,126 @@ class RecordChain:
 
     @property
     def records(self) -> Sequence[EpochRecord]:
-        """All records, indexed by epoch."""
+        """The records that are kept, genesis included. Positions are not epochs."""
         return self._records
 
+    def at(self, epoch: int) -> EpochRecord | None:
+        """A record with the members, clients and admin key of an epoch. None for a future epoch."""
+        if epoch >= self.current.epoch:
+            return self.current if epoch == self.current.epoch else None
+        return self._records[self._position(epoch)] if epoch >= 0 else None
+
     def record(self, epoch: int) -> EpochRecord | None:
-        """The record of an epoch, or None while it is not known."""
-        return self._records[epoch] if 0 <= epoch < len(self._records) else None
+        """The record of an epoch, or None if it is not known yet or not kept."""
+        record = self.at(epoch)
+        return record if record is not None and record.epoch == epoch else None
+
+    def after(self, epoch: int, count: int) -> tuple[CertifiedRecord, ...]:
+        """The first `count` records that are kept of the epochs after `epoch`."""
+        first = self._position(max(0, epoch))
+        return tuple(self.certified[first : first + count])
+
+    def _position(self, epoch: int) -> int:
+        return bisect_right(self._records, epoch, key=_EPOCH) - 1
+
+    def record_for_proof(self, epoch: int, shown: bytes) -> EpochRecord | None:
+        """The record under which to check a proof that a member lied in this epoch, or None.
+
+        If the chain lacks it, the encoded record that came with the proof is used. It needs no
+        certificate, only the true members: the liar's signatures cover its hash.
+        """
+        if (known := self.record(epoch)) is not None:
+            return known
+        try:
+            record = _decode_record(shown)
+        except msgspec.DecodeError:
+            return None
+        is_valid = record.epoch == epoch and not _contradicts_itself(record)
+        return record if is_valid and self._has_configuration_of(record) else None
+
+    def _has_configuration_of(self, record: EpochRecord) -> bool:
+        known = self.at(record.epoch)
+        return known is not None and _configuration(known) == _configuration(record)
+
+    def shortest(self) -> list[CertifiedRecord]:
+        """The records that are needed to verify the newest one, which comes last."""
+        pairs = zip(self._records, self.certified, strict=False)
+        return [
+            one
+            for before, one in pairs
+            if one.record is self.current or _configuration(one.record) != _configuration(before)
+        ]
 
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Add the following records. Returns why the first invalid one fails, or None.
+        """Add records. Returns why the first invalid one fails, or None.
 
-        Known records are skipped.
+        Known records are skipped. Earlier ones that are missing are added only with `keeps_all`.
         """
         for one in certified:
-            if one.record.epoch <= self.current.epoch:
+            if one.record.epoch > self.current.epoch:
+                fault = successor_fault(self.genesis, self.current, one, self._verifier)
+            elif self._keeps_all and self.record(one.record.epoch) is None:
+                fault = self.gap_fault(one)
+            else:
                 continue
-            fault = successor_fault(self.genesis, self.current, one, self._verifier)
             if fault is not None:
                 return fault
             self.add(one)
         return None
 
+    def gap_fault(self, certified: CertifiedRecord) -> str | None:
+        """Check a missing record of an earlier epoch. Returns what is wrong, or None."""
+        record, position = certified.record, self._position(certified.record.epoch)
+        following = self._records[position + 1]
+        is_last = following.epoch == record.epoch + 1
+        if (is_last and following.previous != record.hash()) or (
+            record.start_index > following.start_index or not self._has_configuration_of(record)
+        ):
+            return f"record {record.epoch} does not lead to record {following.epoch}"
+        return successor_fault(self.genesis, self._records[position], certified, self._verifier)
+
     def add(self, certified: CertifiedRecord) -> None:
-        """Append a verified record."""
-        assert certified.record.epoch == len(self._records), "records come in order"
-        self.certified.append(certified)
-        self._records.append(certified.record)
+        """Insert a verified record that is missing."""
+        assert self.record(certified.record.epoch) is None, "there is one record for each epoch"
+        position = self._position(certified.record.epoch)
+        self.certified.insert(position, certified)
+        self._records.insert(position + 1, certified.record)
+        if not self._keeps_all:
+            self.prune(RECENT_MAX)
+
+    def prune(self, recent: int, index: int | None = None) -> None:
+        """Drop all but the `recent` newest records and those that changed the configuration.
+
+        The records of the log entries from `index` on stay too.
+        """
+        records = self._records
+        unneeded = [
+            position
+            for position in range(1, len(records) - recent)
+            if (index is None or records[position + 1].start_index < index)
+            and _configuration(records[position]) == _configuration(records[position - 1])
+        ]
+        for position in reversed(unneeded):
+            del self.certified[position - 1], records[position]
 
     def anchor_fault(self, anchor: Anchor) -> str | None:
         """Check that the admin's anchor confirms this chain. Returns what is wrong, or None."""
         signed = anchor.signing_bytes(self.genesis.hash())
         if not self._verifier.verify(self.genesis.admin, signed, anchor.sig):
             return "the anchor's signature is not the admin's"
-        record = self.record(anchor.epoch)
+        record = self.at(anchor.epoch)
         if record is None:
             return f"the anchor names epoch {anchor.epoch}, the chain ends at {self.current.epoch}"
         # Stolen keys of former members can sign another valid chain, but not the anchor.
-        if record.hash() != anchor.record:
+        is_other = record.epoch == anchor.epoch and record.hash() != anchor.record
+        if is_other or record.configuration != anchor.configuration:
             return f"epoch {anchor.epoch} of this chain is not the one that the admin signed"
         return None
 
 
 def sign_anchor(genesis: EpochRecord, record: EpochRecord, signer: Signer) -> Anchor:
     """The anchor of a record, signed with the admin key."""
-    unsigned = Anchor(record.epoch, record.hash(), bytes(64))
+    unsigned = Anchor(record.epoch, record.hash(), record.configuration, bytes(64))
     return msgspec.structs.replace(
         unsigned, sig=signer.sign(unsigned.signing_bytes(genesis.hash()))
     )

@@ -119,6 +119,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `barred` are members that were proven to have lied as leaders. They never lead in this epoch.
     - `forced` is the protocol that the admin fixed until further notice. After a failure, an epoch
       may still run the other protocol.
+    - `configuration` is a digest of all changes of members, clients and the admin key since
+      genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     """
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
@@ -139,6 +141,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     seals: Hash = ZERO_HASH
     barred: tuple[Count, ...] = ()
     forced: Protocol | None = None
+    configuration: Hash = ZERO_HASH
 
     def hash(self) -> bytes:
         """The hash that identifies the record: 32 bytes over its canonical encoding."""

@@ -29,13 +29,14 @@ class EvidenceSummary(Struct, frozen=True, rename="camel"):
 
 
 class EvidenceView(Struct, frozen=True, rename="camel"):
-    """A proof against a member: `proof` is the MessagePack of a wire Evidence."""
+    """A proof against a member, as MessagePack: a wire Evidence, and the record of its epoch."""
 
     member: str
     kind: str
     view: int
     index: int
     proof: bytes
+    record: bytes
 
 
 class PeerView(Struct, frozen=True, rename="camel"):

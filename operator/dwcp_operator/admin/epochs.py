@@ -105,7 +105,7 @@ async def order_epoch(
                         break
             await asyncio.sleep(RETRY_S)
             # A liar can accept the order and drop it. Only a certified record shows its effect.
-            chain = await fetch_chain(http, genesis, chain.certified, trust, warn)
+            chain = await fetch_chain(http, genesis, chain.shortest(), trust, warn)
             if chain.current.epoch > before and matches(chain.current):
                 return chain.current
     raise NoAnswerError(f"no epoch began within {timeout_s:g} s: check `dwcp status`")

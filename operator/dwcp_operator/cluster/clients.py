@@ -85,9 +85,15 @@ class Clients:
         if not self._genesis.published or known is None or not known.is_current:
             return False  # the members have not reported the clients yet
         await self.create_keys()
-        changed = await self._genesis.publish()
+        failure: ActionError | None = None
+        try:
+            changed = await self._genesis.publish()
+        except ActionError as error:
+            failure = error  # it must not keep a client from being revoked
         await self._set_rights(votes=votes)
         await self.order(settled=votes and self._are_rights_set())
+        if failure is not None:
+            raise failure
         return changed
 
     async def create_keys(self) -> None:
@@ -200,7 +206,7 @@ class Clients:
             authority = None if text is None else ssl.create_default_context(cadata=text)
         except (UnicodeDecodeError, ssl.SSLError) as error:
             raise BadCluster(f"ca.crt for the members' certificates is damaged: {error}") from None
-        records = tuple(self._chain.certified)
+        records = tuple(self._chain.shortest())
         return Client.connect(
             self._genesis.signed, key.signer, authority=authority, records=records
         )

@@ -173,7 +173,7 @@ class Genesis:
         await self._store(signed, chain)
 
     async def _store(self, signed: SignedGenesis, chain: RecordChain) -> None:
-        epochs = records_file(chain.certified) if chain.certified else None
+        epochs = records_file(chain.shortest()) if chain.certified else None
         await self._platform.store_genesis(msgspec.msgpack.encode(signed), epochs)
         # Only now may members receive it. If they signed a record that a crash then lost, the next
         # operator could create a second genesis.
@@ -189,7 +189,7 @@ class Genesis:
         assert is_complete(self.signed), "every member signs before the genesis is published"
         files = {GENESIS_FILE: msgspec.msgpack.encode(self.signed)}
         if self.chain.certified:
-            files[EPOCHS_FILE] = records_file(self.chain.certified)
+            files[EPOCHS_FILE] = records_file(self.chain.shortest())
         named = {client.name: client.key for client in self.chain.current.clients}
         keys = self._platform.client_keys()
         clients = [name for name, key in keys.items() if named.get(name) == key.signer.public_key]
@@ -242,7 +242,7 @@ def _old_keys(chain: RecordChain, known: MembershipStatus | None) -> tuple[str, 
     """The members whose keys are older than the last requested rotation."""
     if known is None or known.keys is None:
         return ()
-    before = chain.record(known.keys.epoch - 1)
+    before = chain.at(known.keys.epoch - 1)
     old = {member.identity for member in before.members} if before is not None else set()
     only = known.keys.member
     return tuple(

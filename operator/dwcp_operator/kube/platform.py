@@ -26,7 +26,7 @@ from dwcp_operator.cluster_state import (
     ServedBackup,
     StoredGenesis,
 )
-from dwcp_operator.errors import StoreError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.events import Events, restart_reason
@@ -406,10 +406,14 @@ class KubePlatform:
         await self._writer.create(genesis.genesis_map(self._subject, record, epochs))
 
     async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
-        """Create or update the Secrets that clients mount, the first client's last."""
+        """Create or update the Secrets that clients mount, the first client's last.
+
+        Raises ActionError. If the epoch records do not fit, everything else is still updated.
+        """
         authority, snapshot, changed = self.authority(), self._current, False
         shared = {**files, **({} if authority is None else {AUTHORITY_FILE: authority})}
-        if len(shared.get(EPOCHS_FILE, b"")) > EPOCHS_BYTES_MAX:
+        epochs_bytes = len(shared.get(EPOCHS_FILE, b""))
+        if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         for name, key in reversed(credentials.client_keys(snapshot).items()):
             if name not in clients:
@@ -423,6 +427,12 @@ class KubePlatform:
             elif (patch := secrets.client_patch(held, data, key.requested)) is not None:
                 await self._writer.merge(held, patch)
                 changed = True
+        if epochs_bytes > EPOCHS_BYTES_MAX:
+            raise ActionError(
+                f"{EPOCHS_FILE} has more than {EPOCHS_BYTES_MAX} bytes and does not fit into the "
+                "clients' Secrets, so new clients may not find the cluster. It grows with each "
+                "change of members, keys or clients: restore a backup into a new cluster"
+            )
         return changed
 
     # --- starting from a backup ------------------------------------------------------------------

@@ -87,14 +87,16 @@ class BackupHandler:
     ) -> web.StreamResponse:
         """Send the entries up to the checkpoint from disk, and the later ones from memory."""
         entries: Iterator[Entry] = (e for e in outline.entries if e.header.index > after)
+        by_epoch = {one.record.epoch: one for one in records}
         if outline.checkpoint is not None:
             retained = await asyncio.to_thread(
-                self._host.retained_entries, after, outline.checkpoint.header
+                self._host.retained_entries, after, outline.checkpoint.header, by_epoch
             )
             if retained is None:
                 gone = f"the log after entry {after} is gone: raise spec.logRetention"
                 return self._problems.json(410, "log-gone", gone)
             entries = itertools.chain(retained, entries)
+        records = tuple(by_epoch[epoch] for epoch in sorted(by_epoch))
         parts = incremental_parts(records, entries, outline)
         response = web.StreamResponse(headers={"Content-Type": OCTETS})
         await response.prepare(request)

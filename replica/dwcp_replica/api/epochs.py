@@ -8,6 +8,7 @@ Nothing here is secret. Records carry a certificate, and orders the admin's sign
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from typing import Final
 
@@ -40,14 +41,14 @@ class EpochsHandler:
         self._problems = problems
 
     async def get(self, request: web.Request) -> web.Response:
-        """The certified records of the epochs after `from`, at most 64, as MessagePack."""
+        """The kept records of the epochs after `from`, at most 64, as MessagePack."""
         text = request.query.get("from", "0")
         if not text.isdecimal() or len(text) > 18:
             return self._problems.json(400, "from", "from must be an epoch number")
         records = self._host.certified()
         if records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        first = int(text)
+        first = bisect_right(records, int(text), key=lambda one: one.record.epoch)
         body = msgspec.msgpack.encode(Records(records[first : first + RECORDS_MAX]))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 

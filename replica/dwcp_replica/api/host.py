@@ -179,8 +179,10 @@ class Host(Protocol):
         """The epoch records after genesis, with their certificates; None while not running."""
         ...
 
-    def retained_entries(self, after: int, last: Header) -> Iterator[Entry] | None:
-        """Read the entries above `after` up to `last` from disk; None if one is gone. Blocks."""
+    def retained_entries(
+        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+    ) -> Iterator[Entry] | None:
+        """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from dwcp.wire.envelope import Envelope
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord, EpochBound, Records
 from dwcp.wire.members.peer import (
     Append,
@@ -197,12 +198,19 @@ class Replica:
 
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
-        """All epoch records after genesis, each with its certificate."""
+        """The epoch records after genesis that are kept, each with its certificate."""
         return tuple(self._manager.past.chain.certified)
 
     def record_of(self, epoch: int) -> EpochRecord:
-        """The record of an epoch."""
-        return self._manager.past.chain.record(epoch) or self._core.record
+        """The record of an epoch whose entries were passed on for execution."""
+        record = self._manager.past.chain.record(epoch)
+        assert record is not None, f"the record of epoch {epoch} stays until its entries have run"
+        return record
+
+    @property
+    def chain(self) -> RecordChain:
+        """The epoch records that are kept. Only the engine may change them."""
+        return self._manager.past.chain
 
     def proof_of(self, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
         """The proof that `index` is final, or None if there is no certificate yet."""
@@ -493,12 +501,17 @@ class Replica:
     def _take_records(self, sender: int, message: Records) -> None:
         """Process epoch records that another replica sent.
 
-        Each is checked against the one before.
+        Each is checked against the newest one before it.
         """
         for certified in message.records:
             core = self._core
-            if certified.record.epoch <= core.record.epoch or core.phase.halted is not None:
-                continue
+            if core.phase.halted is not None:
+                return
+            if certified.record.epoch <= core.record.epoch:
+                if self._manager.fill_gap(core, certified):
+                    continue
+                core.out.refuse(sender, message, "record")
+                return
             # The sender is not trusted. Only a quorum of the epoch before can name the next
             # members, or anybody could invent an epoch with members of its own (epochs.md, Changing
             # members).
@@ -548,7 +561,7 @@ class Replica:
         self._core = succession.succeed(
             core, manager.past, certified, manager.mute_state, self._keys, self._create_core
         )
-        manager.begin(self._core)
+        manager.begin(self._core, core.record)
         self._use_driver()
 
     def _begin_when_complete(self) -> None:
@@ -570,13 +583,16 @@ class Replica:
     def _replay(self, records: Iterable[Record], own: OwnState | None) -> None:
         """Restore all epochs from the records. The only output is the entries to execute again.
 
-        When a new log file begins, it repeats the records of all epochs. A crash may have cut off
+        When a new log file begins, it repeats the kept epoch records. A crash may have cut off
         some of them, so they add to the earlier records and do not replace them.
         """
         segment: list[Record] = []
         for record in records:
             if isinstance(record, EpochBegun):
-                if record.certified.record.epoch <= self._core.record.epoch:
+                epoch = record.certified.record.epoch
+                if epoch <= self._core.record.epoch:
+                    if self.chain.record(epoch) is None:
+                        self.chain.add(record.certified)
                     continue
                 resume.replay_epoch(self._core, self._manager.past, segment, self._driver.resume)
                 # Replaying must not write or send anything again.

@@ -70,13 +70,13 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
 async def fetch_proofs(chain: RecordChain) -> list[Proof]:
     """Ask the members for proofs, and return one valid proof for each liar. Extends `chain`."""
     # A liar can accuse an honest member, so no member's word counts: only the signatures do.
-    proofs = [_verify_proof(chain, encoded) for encoded in await _collect(chain)]
+    proofs = [_verify_proof(chain, *encoded) for encoded in await _collect(chain)]
     return list({proof["signer"]: proof for proof in proofs if proof is not None}.values())
 
 
 def export_proofs(chain: RecordChain, proofs: list[Proof], file: Path) -> None:
     """Write proofs to a file, with the epoch records that are needed to verify them."""
-    records = base64.b64encode(records_file(chain.certified)).decode()
+    records = base64.b64encode(records_file(chain.shortest())).decode()
     tree = {"format": FORMAT, "records": records, "proofs": proofs}
     file.write_text(json.dumps(tree, indent=1) + "\n")
 
@@ -85,7 +85,7 @@ def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     """Verify an exported file, and add its epoch records to `chain`. Raises EvidenceError."""
     try:
         tree = json.loads(file.read_text())
-        claims = [(proof["member"], proof["proof"]) for proof in tree["proofs"]]
+        claims = [(one["member"], (one["proof"], one.get("record"))) for one in tree["proofs"]]
         encoded = base64.b64decode(tree["records"], validate=True) if "records" in tree else None
         records = () if encoded is None else read_records(encoded)
     except (ValueError, KeyError, TypeError, msgspec.DecodeError):
@@ -93,7 +93,7 @@ def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     _extend(chain, records, file)
     proofs = []
     for member, claim in claims:
-        proof = _verify_proof(chain, claim)
+        proof = _verify_proof(chain, *claim)
         # The name in the file is not signed. It could pin a liar's proof on an honest member.
         if proof is None or proof["member"] != member:
             raise EvidenceError(f"a proof in {file} does not convict {member}: do not act on it")
@@ -108,14 +108,13 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], source: Pa
         raise EvidenceError(f"the epoch records in {source} are not valid: {fault}")
 
 
-def _verify_proof(chain: RecordChain, encoded: object) -> Proof | None:
-    """Verify one encoded proof, and describe it. None if it proves nothing."""
-
+def _verify_proof(chain: RecordChain, encoded: object, shown: object) -> Proof | None:
+    """Verify an encoded proof with its record, and describe it. None if it proves nothing."""
     try:
         proof: Evidence = _decode_proof(base64.b64decode(str(encoded), validate=True))
+        record = chain.record_for_proof(proof.first.epoch, base64.b64decode(str(shown or "")))
     except (ValueError, msgspec.DecodeError):
         return None
-    record = chain.record(proof.first.epoch)
     if record is None:
         return None
     # Use the keys of the proof's own epoch: member numbers and keys change between epochs.
@@ -131,22 +130,23 @@ def _verify_proof(chain: RecordChain, encoded: object) -> Proof | None:
         "view": proof.first.term,
         "index": proof.first.index,
         "proof": str(encoded),
+        "record": base64.b64encode(msgspec.msgpack.encode(record)).decode(),
     }
 
 
-async def _collect(chain: RecordChain) -> list[object]:
+async def _collect(chain: RecordChain) -> list[tuple[object, object]]:
     """Collect the members' proofs, unverified. Members that do not answer are skipped.
 
     Also adds the members' valid epoch records to the chain.
     """
 
-    async def ask(session: aiohttp.ClientSession, member: Member) -> list[object]:
+    async def ask(session: aiohttp.ClientSession, member: Member) -> list[tuple[object, object]]:
         try:
             url = f"{member.client}/dwcp/v1/evidence"
             # TLS is not verified: a proof's signatures authenticate it
             async with session.get(url, ssl=False) as response:
                 body = await read_body(response, ANSWER_BYTES_MAX)
-                return [proof["proof"] for proof in json.loads(body)]
+                return [(proof["proof"], proof.get("record")) for proof in json.loads(body)]
         except (
             aiohttp.ClientError,
             TimeoutError,
@@ -160,10 +160,12 @@ async def _collect(chain: RecordChain) -> list[object]:
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
     async with aiohttp.ClientSession(timeout=timeout) as session:
         # TLS is not verified: a record's certificate authenticates it
-        epoch, members = chain.current.epoch, chain.current.members
-        for records in await asyncio.gather(
-            *(records_of(session, member, epoch, trust=False) for member in members)
-        ):
-            chain.extend(records)
+        epoch = -1
+        while chain.current.epoch > epoch:
+            epoch, members = chain.current.epoch, chain.current.members
+            for records in await asyncio.gather(
+                *(records_of(session, member, epoch, trust=False) for member in members)
+            ):
+                chain.extend(records)
         answers = await asyncio.gather(*(ask(session, m) for m in chain.current.members))
     return [proof for proofs in answers for proof in proofs]

@@ -15,7 +15,8 @@ from pathlib import Path
 import msgspec
 
 from dwcp.wire.chain import Entry, Header
-from dwcp_replica.consensus.effects import EntryRecord, Record
+from dwcp.wire.epochs import CertifiedRecord
+from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record
 from dwcp_replica.durable.segment import HeaderError, stream_records
 
 _decoder = msgspec.msgpack.Decoder(Record)
@@ -41,38 +42,46 @@ class RetainedLog:
     wal: Path
     archive: Path
 
-    def entries(self, after: int, last: Header) -> Iterator[Entry] | None:
+    def entries(
+        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+    ) -> Iterator[Entry] | None:
         """The entries above index `after` that lead to `last`, or None if one is missing.
 
-        This call and the iterator both block.
+        The epoch records that verify them are added to `records`, by epoch. The engine may have
+        dropped them. This call and the iterator both block.
         """
         names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
         wanted, missing = last.hash(), last.index - after
         plan: list[tuple[str, list[bytes]]] = []
+        epochs = set[int]()
         for name in sorted(names, reverse=True):
-            if missing <= 0:
+            if missing <= 0 and epochs <= {0, *records}:
                 break
-            previous = {e.header.hash(): e.header.prev for e in self._read(name)}
+            headers = {}
+            for record in self._read(name):
+                if isinstance(record, EntryRecord):
+                    headers[record.entry.header.hash()] = record.entry.header
+                elif isinstance(record, EpochBegun):
+                    records[record.certified.record.epoch] = record.certified
             hashes = []
-            while missing and wanted in previous:
+            while missing > 0 and wanted in headers:
                 hashes.append(wanted)
-                wanted, missing = previous[wanted], missing - 1
+                epochs.add(headers[wanted].epoch)
+                wanted, missing = headers[wanted].prev, missing - 1
             plan.append((name, hashes))
-        return None if missing > 0 else self._follow(plan)
+        return self._follow(plan) if missing <= 0 and epochs <= {0, *records} else None
 
     def _follow(self, plan: list[tuple[str, list[bytes]]]) -> Iterator[Entry]:
         for name, hashes in reversed(plan):
-            for entry in self._read(name):
+            for record in self._read(name):
                 if not hashes:
                     break
-                if entry.header.hash() == hashes[-1]:
+                if isinstance(record, EntryRecord) and record.entry.header.hash() == hashes[-1]:
                     hashes.pop()
-                    yield entry
+                    yield record.entry
 
-    def _read(self, name: str) -> Iterator[Entry]:
+    def _read(self, name: str) -> Iterator[Record]:
         for place in (self.wal, self.archive):
             with suppress(OSError, HeaderError), (place / name).open("rb") as file:
-                for record in map(_decoder.decode, stream_records(file)):
-                    if isinstance(record, EntryRecord):
-                        yield record.entry
+                yield from map(_decoder.decode, stream_records(file))
                 return

@@ -349,11 +349,13 @@ class ReplicaProcess:
         """The epoch records after genesis, with their certificates; None while not running."""
         return None if self.running is None else self.running.certified
 
-    def retained_entries(self, after: int, last: Header) -> Iterator[Entry] | None:
-        """Read the entries above `after` up to `last` from disk; None if one is gone. Blocks."""
+    def retained_entries(
+        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+    ) -> Iterator[Entry] | None:
+        """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
         assert self._directory is not None, "opened"
         return RetainedLog(self._directory.wal_path, self._directory.archive_path).entries(
-            after, last
+            after, last, records
         )
 
     def backup(self) -> tuple[Outline, View | None] | None:

@@ -183,15 +183,17 @@ class RunningReplica:
 
     def _keep_proof(self, event: EvidenceFound) -> None:
         liar, header = self.record.members[event.member], event.evidence.first
-        encoded = msgspec.msgpack.encode(event.evidence)
-        proof = EvidenceView(liar.name, event.kind, header.term, header.index, encoded)
+        # The proof outlives the record of its epoch in the chain, and cannot be checked without it.
+        record = self.engine.chain.record(header.epoch) or self.record
+        encoded = map(msgspec.msgpack.encode, (event.evidence, record))
+        proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)
         self.proofs.add(liar.identity, proof)
 
     def _set_up_documents(self, recovered: Recovered, signer: Signer) -> None:
         """Open the shared documents. Their own thread will load them."""
         member = MemberDocuments(
             path=self._directory.documents_path,
-            records=[self.genesis, *(one.record for one in recovered.core.certified)],
+            records=tuple(recovered.core.chain.records),
             me=self.me,
             signer=signer,
             metrics=self._metrics,
@@ -317,8 +319,8 @@ class RunningReplica:
 
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
-        """The epoch records after genesis, with their certificates."""
-        return self.engine.certified
+        """The epoch records after genesis that are kept, with their certificates."""
+        return tuple(self.engine.chain.certified)
 
     def _why_not_a_member(self) -> str:
         """The status message of a replica that is not a member."""
@@ -338,12 +340,8 @@ class RunningReplica:
 
         The engine may know later ones already, whose events are still to be published.
         """
-        known = (record for record in self._records if record.epoch <= self.record.epoch)
+        known = (one for one in self.engine.chain.records if one.epoch <= self.record.epoch)
         return any(self._keys.of(record)[1] is not None for record in known)
-
-    @property
-    def _records(self) -> tuple[EpochRecord, ...]:
-        return (self.genesis, *(one.record for one in self.certified))
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
         """Create or return this member's next key, or return the reason for refusing.
@@ -369,7 +367,7 @@ class RunningReplica:
 
         With `learn` its new members may fetch from now on, and nothing else happens.
         """
-        if (refusal := order_fault(self._records, order)) is None:
+        if (refusal := order_fault(self.engine.chain.records, order)) is None:
             # A single member sends nothing, so `send` never passes the engine's new peers to the
             # mesh. The operator repeats an order until it takes effect, so they are passed on here.
             self.mesh.set_peers(self.engine.peers)

@@ -107,8 +107,10 @@ def recover(
     )
     checkpoints.stable(core.stable_index)
     for record in records:
-        if isinstance(record, EntryRecord):
-            store.look_ahead(record.entry, core.record_of(record.entry.header.epoch))
+        if isinstance(record, EntryRecord) and (
+            epoch_record := core.chain.record(record.entry.header.epoch)
+        ):
+            store.look_ahead(record.entry, epoch_record)
     return Recovered(
         core, verifier, journal, writable, state, store, checkpoints, damage, mute, keys
     )

@@ -175,7 +175,8 @@ class Importer:
             return False
         headers = [one.header for one in (end.certificate, self.checkpoint) if one is not None]
         proven = {(one.index, one.hash()) for one in headers if one.epoch >= record.epoch}
-        proven |= {(one.start_index, one.start_hash) for one in self._chain.records[record.epoch :]}
+        later = (one for one in self._chain.records if one.epoch >= record.epoch)
+        proven |= {(one.start_index, one.start_hash) for one in later}
         return (self._index, self._top) in proven
 
     def take(self, part: BackupPart) -> None:
@@ -227,9 +228,10 @@ class Importer:
         problem = check_genesis(head.genesis, self._verifier)
         if problem is None and not is_complete(head.genesis):
             problem = "not all members have signed its genesis"
-        chain = RecordChain(head.genesis.record, self._verifier) if problem is None else None
-        problem = problem or (chain.extend(head.records) if chain is not None else None)
-        if problem is not None or chain is None:
+        if problem is None:
+            chain = RecordChain(head.genesis.record, self._verifier, keeps_all=True)
+            problem = chain.extend(head.records)
+        if problem is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
         self._head, self._chain = head, chain
         self._top = head.genesis.record.start_hash

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from dwcp.wire import epoch_chain
 from dwcp.wire.chain import Header
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import EpochReady, SlotVote, slot_signing_bytes
 from dwcp.wire.members.peer import Prepare, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
@@ -189,6 +191,24 @@ def unmuted_at_once(patches: Patches) -> None:
     patches.set(MuteState, "may_sign_in", lambda _self, _epoch: True)
 
 
+def needed_record_dropped(patches: Patches) -> None:
+    """A replica drops the record of an epoch whose entries are still in its log."""
+    patches.set(PastEpochs, "prune", lambda self, _applied: self.chain.prune(1))
+
+
+def change_of_members_dropped(patches: Patches) -> None:
+    """A replica drops an old record although it changed the members."""
+    original = RecordChain.prune
+
+    def prune(self: RecordChain, recent: int, index: int | None = None) -> None:
+        unchanged = Patches()
+        unchanged.set(epoch_chain, "_configuration", lambda _record: ())
+        original(self, recent, index)
+        unchanged.undo()
+
+    patches.set(RecordChain, "prune", prune)
+
+
 REFRESHED: Final = Setting(n=4, liars={}, faults=(Refresh(150), Refresh(600), Refresh(1100)))
 SEALED_LONG: Final = Setting(
     n=4,
@@ -236,6 +256,16 @@ JOINING_LATE: Final = Setting(
 )
 """New or returning members cannot fetch the entries up to the epoch's start, and need the state."""
 
+MANY_EPOCHS: Final = Setting(
+    n=4,
+    operations=60,
+    interval=2,
+    liars={},
+    faults=(Crash(2, 100, 2300), Replace(3, 200), *map(Refresh, range(600, 2400, 250))),
+    network=Link(1, 10),
+)
+"""A member is away while the others replace a member and drop records."""
+
 TAIL: Final = Setting(
     n=4,
     interval=4,
@@ -263,6 +293,8 @@ BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
         20,
     ),
     ("votes-without-state", votes_without_state, JOINING_LATE, 40),
+    ("needed-record-dropped", needed_record_dropped, MANY_EPOCHS, 20),
+    ("change-of-members-dropped", change_of_members_dropped, MANY_EPOCHS, 20),
     ("own-tail-treated-as-final", own_tail_treated_as_final, TAIL, 50),
     ("unmuted-at-once", unmuted_at_once, DAMAGED_TAIL, 50),
 )

@@ -233,8 +233,8 @@ def ready_of_the_next_epoch_only(patches: Patches) -> None:
     """A removed member accepts READY only from the next epoch, and not from later ones."""
     count_ready, begin = EpochManager._count_ready, EpochManager.begin
 
-    def begins(self: EpochManager, core: Core) -> None:
-        begin(self, core)
+    def begins(self: EpochManager, core: Core, before: EpochRecord) -> None:
+        begin(self, core, before)
         if core.me == NOBODY:
             vars(self).setdefault("left_in", core.record.epoch)
 

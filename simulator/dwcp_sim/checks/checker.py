@@ -39,6 +39,7 @@ from dwcp_replica.consensus.effects import (
     ViewEntered,
 )
 from dwcp_replica.consensus.epochs.keyring import ErasedKey
+from dwcp_replica.consensus.epochs.past_epochs import RECORDS_MAX
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
@@ -147,7 +148,7 @@ class Checker:
         and are checked then. (In memory, they may hold votes of their own that are not on disk
         yet.)
         """
-        for certified in host.core.certified[len(self._records) - 1 :]:
+        for certified in host.core.chain.after(max(self._records), RECORDS_MAX):
             self._check_epoch_record(host, certified.record, certified.view)
 
     def _check_epoch_record(self, host: Host, record: EpochRecord, view: int) -> None:

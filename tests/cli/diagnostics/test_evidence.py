@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire import epoch_chain
 from dwcp.wire.epoch_chain import records_file, sign_anchor
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.members.peer import Equivocation, Header, VoteSig
@@ -96,9 +97,7 @@ def test_an_invalid_proof_is_refused(tmp_path: Path, proofs: object) -> None:
 
 def successor(previous: EpochRecord, leader: int, **more: object) -> CertifiedRecord:
     """The next record, decided by three of the four members."""
-    record = msgspec.structs.replace(
-        previous, epoch=previous.epoch + 1, previous=previous.hash(), leader=leader, **more
-    )
+    record = epoch_chain.successor(previous, leader=leader, **more)
     scope = scope_of(GENESIS, previous)
     signed = slot_signing_bytes(scope, "slot-commit", previous.epoch, 0, record.hash())
     votes = tuple(VoteSig(i, SIGNERS[i].sign(signed)) for i in range(3))
@@ -173,6 +172,22 @@ def test_a_proof_that_depends_on_forged_records_is_refused(tmp_path: Path) -> No
     result = verify_later_lie(tmp_path, certified, "--anchor", str(tmp_path / "anchor.json"))
     assert (result.exit_code, result.stdout) == (1, "")
     assert "not the one that the admin signed" in result.stderr
+
+
+def test_a_proof_of_a_skipped_epoch_brings_its_own_record(tmp_path: Path) -> None:
+    skipped = successor(GENESIS, 2).record
+    (tmp_path / "epochs.msgpack").write_bytes(records_file([successor(skipped, 3)]))
+
+    def verified(record: EpochRecord, name: str) -> Result:
+        shown = base64.b64encode(msgspec.msgpack.encode(record)).decode()
+        return run(tmp_path, [{**exported(later_lie(record, 2), name), "record": shown}])
+
+    assert verified(skipped, "court-2").stdout.startswith("court-2: equivocation in epoch 1")
+    # a liar puts its key under another member's name
+    members = list(skipped.members)
+    members[2] = msgspec.structs.replace(members[2], name="court-1")
+    framed = msgspec.structs.replace(skipped, members=tuple(members))
+    assert "does not convict court-1" in verified(framed, "court-1").stderr
 
 
 def test_a_proof_of_an_unknown_epoch_convicts_nobody(tmp_path: Path) -> None:

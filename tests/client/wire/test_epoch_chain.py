@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 import pytest
 
+from dwcp.crdt.authors import EpochAuthors
 from dwcp.wire.epoch_chain import (
+    RECENT_MAX,
     RecordChain,
     read_records,
     records_file,
@@ -16,6 +19,8 @@ from dwcp.wire.epoch_chain import (
 )
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.records import EpochRecord
+from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX
+from support.client.epochs import Epochs
 from support.consensus.conversation import Conversation
 
 replace = msgspec.structs.replace
@@ -48,7 +53,7 @@ def test_a_file_keeps_more_records_than_a_message_may_carry(talk: Conversation) 
     many = talk.replicas[1].certified * 200
     assert read_records(records_file(many)) == tuple(many)
     with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(records_file(many), type=Records)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(Records(many)), type=Records)
 
 
 def changed(one: CertifiedRecord, **fields: object) -> CertifiedRecord:
@@ -78,9 +83,79 @@ def test_a_forged_record_is_refused_and_changes_nothing(talk: Conversation, case
     assert chain.current == talk.genesis
 
 
-def test_a_record_that_skips_an_epoch_is_refused(talk: Conversation) -> None:
+def test_a_record_may_skip_epochs_with_the_same_configuration(talk: Conversation) -> None:
     second = talk.replicas[1].certified[1]
-    assert successor_fault(talk.genesis, talk.genesis, second, talk.verifier) is not None
+    assert successor_fault(talk.genesis, talk.genesis, second, talk.verifier) is None
+
+
+@pytest.mark.parametrize("change", ["a member", "a client", "a client, and back"])
+def test_a_record_cannot_skip_a_change_of_the_configuration(change: str) -> None:
+    """The signatures alone would verify: three of the four members stay."""
+    epochs = Epochs()
+    first = epochs.replace_member(3) if change == "a member" else epochs.add_client()
+    if change.endswith("back"):
+        epochs.next(clients=epochs.genesis.clients)
+    chain = epochs.chain()
+    assert "is missing" in (chain.extend([epochs.next()]) or "")
+    assert chain.current == epochs.genesis
+    assert chain.extend([first, *epochs.certified]) is None
+
+
+def churned(count: int) -> Epochs:
+    """A member is replaced in epoch 10, and a client is added in epoch 20."""
+    epochs = Epochs()
+    for epoch in range(1, count + 1):
+        {10: partial(epochs.replace_member, 0), 20: epochs.add_client}.get(epoch, epochs.next)()
+    return epochs
+
+
+def test_a_chain_keeps_changes_of_the_configuration_and_the_recent_records() -> None:
+    epochs = churned(700)
+    chain = epochs.chain(epochs.certified)
+    assert [one.epoch for one in chain.records] == [0, 10, 20, *range(701 - RECENT_MAX, 701)]
+    assert [one.record.epoch for one in chain.shortest()] == [10, 20, 700]
+    assert [one.record.epoch for one in chain.after(15, 2)] == [20, 701 - RECENT_MAX]
+    newcomer = epochs.chain(read_records(records_file(chain.shortest())))
+    assert newcomer.current == chain.current
+    # Operations on documents name the epoch in which they were made.
+    authors, key = EpochAuthors(newcomer.records), chain.current.clients[-1].key
+    allowed = [authors.may_write("doc", key, epoch) for epoch in (0, 19, 20, 300, 700, 701)]
+    assert allowed == [False, False, True, True, True, None]
+
+
+def test_an_anchor_of_a_dropped_record_still_refuses_a_chain_of_stolen_keys() -> None:
+    true, forged = churned(200), Epochs()
+    while len(forged.certified) < 200:  # the first members' keys deny that one was replaced
+        forged.next()
+    anchor = sign_anchor(true.genesis, true.certified[49].record, true.admin)
+    assert true.chain(true.certified).record(50) is None
+    assert true.chain(true.certified).anchor_fault(anchor) is None
+    assert "not the one" in (forged.chain(forged.certified).anchor_fault(anchor) or "")
+
+
+def test_only_a_true_record_fills_a_gap() -> None:
+    epochs, forked = churned(30), churned(21)
+    chain = RecordChain(epochs.genesis, epochs.verifier, keeps_all=True)
+    assert chain.extend(epochs.chain(epochs.certified).shortest()) is None
+    missing = epochs.certified[24]
+    assert chain.extend([replace(missing, votes=missing.votes[:2])]) is not None
+    assert chain.extend([forked.add_client()]) is not None, "no gap hides a change"
+    while len(forked.certified) < 28:
+        forked.next(clients=missing.record.clients)
+    assert chain.extend([forked.next()]) is not None, "record 30 names another predecessor"
+    assert chain.extend([missing]) is None
+    assert [one.epoch for one in chain.records] == [0, 10, 20, 25, 30]
+
+
+def test_a_secret_holds_a_thousand_changes_of_members_and_clients() -> None:
+    epochs = Epochs()
+    for number in range(1000):
+        epochs.add_client() if number % 10 == 0 else epochs.replace_member(number % 4)
+    file = records_file(epochs.certified)
+    assert len(file) < EPOCHS_BYTES_MAX
+    assert read_records(file) == tuple(epochs.certified)
+    with pytest.raises(msgspec.DecodeError):
+        read_records(file[:20] + bytes(20) + file[40:])
 
 
 def test_stolen_old_keys_make_a_chain_that_only_the_anchor_refuses(talk: Conversation) -> None:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import os
+
 import aiohttp
 import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.epoch_chain import read_records, successor
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import ClientIdentity
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import ProbeError
+from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.platform import KubePlatform
+from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, KubePlatform
 from dwcp_operator.resource.access import rotation_annotation
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published
@@ -89,6 +93,24 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         await stage.ask_for("app", "batch", "web")
         assert stage.key_in("demo-client-web") == key
         await stage.clients.order(settled=True)
+
+
+async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        stage = Stage(server, api, http)
+        await stage.begin()
+        chain = stage.genesis.chain
+        assert chain is not None
+        for _ in range(700):
+            chain.add(CertifiedRecord(successor(chain.current), 0, ()))
+        await stage.ask_for("app", "batch")
+        files = secrets.data_of(server.objects["secrets", "shop", "demo-client-batch"])
+        assert [one.record for one in read_records(files[secrets.EPOCHS])] == [chain.current]
+
+        many = (ClientIdentity("other", os.urandom(32)) for _ in range(EPOCHS_BYTES_MAX // 32))
+        chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
+        with pytest.raises(ActionError, match="does not fit into the clients' Secrets"):
+            await stage.clients.round(votes=False)
 
 
 async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.epoch_chain import RecordChain, successor
 from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
 from dwcp.wire.records import (
     STATE_FORMAT,
@@ -150,9 +150,7 @@ async def test_a_genesis_in_an_older_format_is_refused_with_advice_to_migrate() 
 def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
     """The next epoch with these members, decided by the members of the previous epoch."""
     before = chain.current
-    record = msgspec.structs.replace(
-        before, epoch=before.epoch + 1, members=members, previous=before.hash()
-    )
+    record = successor(before, members=members)
     signed = slot_signing_bytes(
         scope_of(chain.genesis, before), "slot-commit", before.epoch, 1, record.hash()
     )

@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from dwcp.wire.chain import Entry, Header
-from dwcp_replica.consensus.effects import EntryRecord
+from dwcp.wire.epochs import CertifiedRecord
+from dwcp_replica.consensus.effects import EntryRecord, EpochBegun
 from dwcp_replica.durable.retained_log import RetainedLog
+from support.client.epochs import Epochs
 from support.durable.logs import open_wal
 
 
@@ -25,13 +27,30 @@ def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> 
 
     wal.remove_before(wal.start_over(copies), log.archive, 10**6)
     for after in (0, 13, 29, 30, 31):
-        assert list(log.entries(after, last)) == final[after:]
+        assert list(log.entries(after, last, {})) == final[after:]
 
     wal.remove_before(wal.start_over(copies), log.archive, 6000)
     assert sum(path.stat().st_size for path in log.archive.glob("*.seg")) <= 6000
-    assert list(log.entries(24, last)) == final[24:]
-    assert log.entries(0, last) is None
+    assert list(log.entries(24, last, {})) == final[24:]
+    assert log.entries(0, last, {}) is None
 
     wal.remove_before(wal.start_over(copies), log.archive)
     assert not list(log.archive.glob("*.seg"))
+    wal.close()
+
+
+def test_entries_come_with_the_records_of_their_epochs(tmp_path: Path) -> None:
+    """The engine has dropped these records, and a backup cannot be verified without them."""
+    log = RetainedLog(tmp_path / "wal", tmp_path / "archive")
+    wal, _, _ = open_wal(log.wal, 500)
+    chain, previous = Epochs(), bytes(32)
+    for index in range(1, 6):
+        entry = Entry(Header(index, 1, index, bytes(32), previous, bytes(64)), b"")
+        wal.append([EpochBegun(chain.next())])
+        wal.append([EntryRecord(entry)])
+        previous = entry.header.hash()
+    wal.remove_before(wal.start_over([]), log.archive, 10**6)
+    records: dict[int, CertifiedRecord] = {}
+    assert [one.header.epoch for one in log.entries(2, entry.header, records)] == [3, 4, 5]
+    assert records.keys() >= {3, 4, 5}
     wal.close()

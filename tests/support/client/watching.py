@@ -11,6 +11,7 @@ from dwcp._watches.watch_core import Delivery, WatchCore
 from dwcp.identity import Ed25519Signer
 from dwcp.results import WatchResponse
 from dwcp.watch import Watch
+from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.members.peer import VoteSig
 from dwcp.wire.operations import KeyValue
@@ -74,9 +75,7 @@ class Watching:
     def next_record(self, members: Sequence[Member], **more: object) -> CertifiedRecord:
         """A record with these members, decided by a quorum of the current members."""
         genesis, before = self.members.genesis, self.checker.records.current
-        record = replace(
-            before, epoch=before.epoch + 1, previous=before.hash(), members=tuple(members), **more
-        )
+        record = successor(before, members=tuple(members), **more)
         scope = scope_of(genesis, before)
         signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 0, record.hash())
         votes = tuple(

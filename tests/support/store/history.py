@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "68cd2d925477151cb95f052c7fa4b5ac9c777521187e0e064ba18900f269825f"
+GOLDEN = "6361fd28fd1be80717f43d0ace5dcaafc5e6409cac9b9a7ce13d84f14bcf7140"
 """The digest of the state after `scenario`."""
 
 

@@ -71,10 +71,6 @@ class _Watched:
     def record(self) -> EpochRecord:
         return self.chain.current
 
-    @property
-    def epochs(self) -> Sequence[EpochRecord]:
-        return self.chain.records
-
     def heard_of(self, epoch: int) -> None:
         self.newest_epoch = max(self.newest_epoch, epoch)
 

@@ -33,7 +33,13 @@ from dwcp_replica.consensus.budget import Budget, FutureMessages
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.draw import Draw, draw_below
-from dwcp_replica.consensus.effects import BaseRecord, EntryRecord, Retired, TransferStarted
+from dwcp_replica.consensus.effects import (
+    BaseRecord,
+    EntryRecord,
+    EpochBegun,
+    Retired,
+    TransferStarted,
+)
 from dwcp_replica.consensus.epochs import epoch_switch, succession
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
 from dwcp_replica.consensus.epochs.directory import OUTSIDERS, Directory
@@ -118,10 +124,9 @@ class EpochManager:
 
     # --- records -------------------------------------------------------------------------------
 
-    def begin(self, core: Core) -> None:
-        """Start a new epoch."""
-        before = self.past.chain.record(core.record.epoch - 1)
-        assert before is not None, "records come in order"
+    def begin(self, core: Core, before: EpochRecord) -> None:
+        """Start a new epoch. `before` is the record of the epoch that this replica leaves."""
+        self.past.prune(self.applied)
         self.directory.enter(core.record)
         self.protocol_choice.enter(core, before)
         # READYs are counted by member number, which means somebody else in the new record.
@@ -134,11 +139,36 @@ class EpochManager:
 
     def send_records(self, core: Core, sender: int, epoch: int) -> None:
         """Send a replica the records after `epoch`."""
-        following = tuple(self.past.chain.certified[epoch : epoch + RECORDS_MAX])
+        following = self.past.chain.after(epoch, RECORDS_MAX)
         # A short message causes a long answer. The allowance keeps a liar from using up the
         # bandwidth.
         if following and core.afford(sender, RECORD_BYTES * len(following)):
             core.out.send(sender, Records(following))
+
+    def fill_gap(self, core: Core, certified: CertifiedRecord) -> bool:
+        """Keep a skipped record while entries or the state are missing. False if it is invalid."""
+        chain = self.past.chain
+        is_complete = core.execution.has_state and not core.phase.waiting
+        if is_complete or chain.record(certified.record.epoch) is not None:
+            return True
+        if chain.gap_fault(certified) is not None:
+            return False
+        # A restart needs it to execute the entries of its epoch.
+        core.out.persist(EpochBegun(certified))
+        chain.add(certified)
+        return True
+
+    def _send_old(
+        self, core: Core, sender: int, epoch: int, message: PeerMessage, size_bytes: int
+    ) -> None:
+        """Send data of an ended epoch, after the records that verify it.
+
+        The receiver may have skipped these records.
+        """
+        records = self.past.records_for(epoch)
+        if core.afford(sender, size_bytes + len(msgspec.msgpack.encode(records))):
+            core.out.send(sender, records)
+            core.out.send(sender, message)
 
     def announce(self, core: Core, certified: CertifiedRecord) -> None:
         """Send a newly decided record to all known replicas."""
@@ -204,8 +234,8 @@ class EpochManager:
         answer = self.past.serve(message)
         if answer is None and message.start <= self.past.history.base.index:
             self._show_checkpoint(core, sender, message.start - 1)
-        elif answer is not None and core.afford(sender, answer[1]):
-            core.out.send(sender, answer[0])
+        elif answer is not None:
+            self._send_old(core, sender, answer[0].epoch, *answer)
 
     def on_fetch_checkpoint(self, core: Core, sender: int, message: FetchCheckpoint) -> None:
         """Send the newest stable checkpoint."""
@@ -230,8 +260,10 @@ class EpochManager:
             return
         newest = max(filter(core.execution.state.holds, self.past.checkpoints), default=above)
         body = self.past.history.body_at(newest) if newest > above else None
-        if body is not None and core.afford(sender, len(body) + 1024):
-            core.out.send(sender, StableCheckpoint(self.past.checkpoints[newest], body))
+        if body is not None:
+            certificate = self.past.checkpoints[newest]
+            message = StableCheckpoint(certificate, body)
+            self._send_old(core, sender, certificate.header.epoch, message, len(body) + 1024)
 
     def _needs_checkpoint(self, core: Core, sender: int, index: int) -> bool:
         """True if this replica needs this checkpoint: others have deleted what it asked for."""
@@ -257,6 +289,8 @@ class EpochManager:
         # will with a genuine but old checkpoint, or to move this replica backwards.
         if not useful or not self._needs_checkpoint(core, sender, header.index):
             return core.out.refuse(sender, message, "not-asked")
+        if self.past.chain.record(header.epoch) is None:
+            return core.out.refuse(sender, message, "gap")
         # The certificate is the only proof of the state that will be fetched. It is checked against
         # the members of its own epoch, who may all have been replaced since (epochs.md,
         # Checkpoints).
@@ -382,7 +416,7 @@ class EpochManager:
 
     def on_fetch_epoch(self, core: Core, sender: int, message: FetchEpoch) -> None:
         """Tell a mute replica which epochs exist, and prove it."""
-        following = tuple(self.past.chain.certified[message.epoch : message.epoch + RECORDS_MAX])
+        following = self.past.chain.after(message.epoch, RECORDS_MAX)
         # The record alone is too low a bound. If the slot has prepared a value, the next epoch may
         # have begun elsewhere, and the mute replica may have voted in it (epochs.md, Damaged tail).
         prepared = core.ending.slot.prepared
@@ -431,6 +465,10 @@ class EpochManager:
         """
         switch = self._wanted(core) if not core.log.switches else None
         core.ending.note_switch(switch, core.now_ms, leads=switch is not None and core.leads)
+        if switch is not None:
+            newest = max(self.past.checkpoints, default=0)
+            is_far = core.log.last - newest > 2 * core.checkpoints.window
+            core.ending.note_checkpoint(is_overdue=is_far and core.checkpoints.stable is None)
 
     def _wanted(self, core: Core) -> Switch | None:
         for order in core.ending.orders:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dwcp.wire.envelope import batch_digest
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord, FetchHistory, History
+from dwcp.wire.epoch_chain import RECENT_MAX, RecordChain
+from dwcp.wire.epochs import CertifiedRecord, FetchHistory, History, Records
 from dwcp.wire.members.peer import Certificate, Entry
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Verifier
@@ -47,7 +47,8 @@ class PastEpochs:
     def of(cls, genesis: EpochRecord, verifier: Verifier) -> PastEpochs:
         """Create the history of a new cluster."""
         base = Point(genesis.start_index, genesis.start_hash, 0)
-        return cls(RecordChain(genesis, verifier), verifier, Log(base), genesis.start_index)
+        chain = RecordChain(genesis, verifier, keeps_all=True)
+        return cls(chain, verifier, Log(base), genesis.start_index)
 
     @property
     def record(self) -> EpochRecord:
@@ -88,6 +89,7 @@ class PastEpochs:
         """Restart the history at a stable checkpoint, which replaces all entries before it."""
         self.history.restart(base, stamp_ms, body)
         self.final = base.index
+        self._forget_checkpoints()
         self.note_start()
 
     def skip(self) -> None:
@@ -99,7 +101,19 @@ class PastEpochs:
         """Delete old entries. A saved state replaces them."""
         if base_index > self.history.base.index and base_index <= self.final:
             self.history.cut(base_index)
-            self.checkpoints = {i: one for i, one in self.checkpoints.items() if i >= base_index}
+            self._forget_checkpoints()
+
+    def _forget_checkpoints(self) -> None:
+        base = self.history.base.index
+        self.checkpoints = {index: one for index, one in self.checkpoints.items() if index >= base}
+
+    def prune(self, applied: int) -> None:
+        """Drop old records, unless their entries are still here or are not executed yet."""
+        self.chain.prune(RECENT_MAX, min(self.history.base.index, applied))
+
+    def records_for(self, epoch: int) -> Records:
+        """The records that a replica needs to verify entries and checkpoints of an ended epoch."""
+        return Records(self.chain.after(epoch - 1, 2))
 
     def add_checkpoint(self, certificate: Certificate) -> None:
         """Keep a stable checkpoint of an ended epoch."""
@@ -140,8 +154,10 @@ class PastEpochs:
         if not message.entries or len(message.entries) > ENTRIES_MAX:
             return "size"
         following = self.chain.record(message.epoch + 1)
-        if len(message.links) > LINKS_MAX or following is None:
+        if len(message.links) > LINKS_MAX or message.epoch >= self.record.epoch:
             return "size"
+        if following is None or self.chain.record(message.epoch) is None:
+            return "gap"
         first = message.entries[0].header
         # An answer must join what is final here. Execution cannot skip entries.
         if not self.history.base.index < first.index <= self.final + 1:
@@ -219,9 +235,11 @@ class PastEpochs:
         start = message.start
         if not self.history.base.index < start <= self.final:
             return None
-        epoch, end = self._epoch_at(start)
-        if end > self.final:
+        epoch = self.history.after(start - 1, start)[0].header.epoch
+        following = self.chain.record(epoch + 1)
+        if following is None or following.start_index > self.final:
             return None
+        end = following.start_index
         entries: list[Entry] = []
         size = 0
         for logged in self.history.after(start - 1, min(end, start - 1 + ENTRIES_MAX)):
@@ -236,13 +254,6 @@ class PastEpochs:
         top = certificate.header.index if certificate is not None else end
         links = tuple(logged.header for logged in self.history.after(last, top))
         return History(epoch, tuple(entries), links, certificate), size
-
-    def _epoch_at(self, index: int) -> tuple[int, int]:
-        """The ended epoch to which an entry belongs, and the last index of that epoch."""
-        for record in self.chain.records[1:]:
-            if index <= record.start_index:
-                return record.epoch - 1, record.start_index
-        raise AssertionError(f"entry {index} belongs to the present epoch")
 
 
 def start_point(record: EpochRecord) -> Point:

@@ -75,7 +75,7 @@ class ProtocolChoice:
     def resume(self, records: Sequence[EpochRecord], now_ms: int) -> None:
         """Restore the cool-down after a restart.
 
-        Records carry no time. So all fail-overs that they show count, and the wait begins now.
+        Records carry no time. So all fail-overs in the kept records count, from now on.
         """
         failures = sum(
             _is_failover(after.protocol, fixed_protocol(self._genesis, after))

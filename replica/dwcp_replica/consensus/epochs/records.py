@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import Panics, Seal, seals_digest
 from dwcp.wire.members.peer import Equivocation, Fork, Header
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch
@@ -57,9 +58,8 @@ def next_record(
     forced = forced_by(record, switch)
     barred = barred_among(record, proven, members)
     epoch, tip = record.epoch + 1, start.tip
-    return msgspec.structs.replace(
+    return successor(
         record,
-        epoch=epoch,
         protocol=protocol,
         members=members,
         clients=clients,
@@ -68,9 +68,8 @@ def next_record(
         start_hash=tip.hash,
         start_term=tip.term,
         # The first leader follows from the epoch's number, so the proposer of the record cannot
-        # choose it. `previous` chains the records, so that anybody can verify them from genesis.
+        # choose it.
         leader=first_leader(epoch, len(members), barred),
-        previous=record.hash(),
         seals=seals_digest(seals),
         barred=barred,
         forced=forced,

@@ -64,7 +64,7 @@ def _mute(signer: Signer, mute_state: MuteState) -> str | None:
 
 
 def fault(core: Core, past: PastEpochs, certified: CertifiedRecord) -> str | None:
-    """Check whether a record follows the current one. Returns None if it does."""
+    """Check a later record against the current one. Returns None if it is valid."""
     # A record counts only if a quorum of the previous epoch has certified it. Anybody could
     # otherwise announce an epoch with members of their choice (epochs.md, Changing members).
     return successor_fault(past.chain.genesis, core.record, certified, past.verifier)

@@ -45,7 +45,7 @@ def next_batch(core: Core) -> Batch | None:
     if core.log.switches:
         return None
     if core.ending.switch_wanted is not None:
-        return batch_of(core, (), core.ending.switch_wanted)
+        return _switch_batch(core)
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):
         return None
     if core.log.last > core.certificates.final and not core.pool.has_unproposed_of_clients:
@@ -61,6 +61,21 @@ def batch_of(
     # 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time that goes
     # back.
     return Batch(max(core.log.stamp_ms, core.clock.ms), envelopes, switch, core.clock.wall_ms)
+
+
+def _switch_batch(core: Core) -> Batch | None:
+    """The SWITCH, unless an overdue checkpoint must become stable first.
+
+    Nobody votes for a checkpoint after the SWITCH. If one short epoch followed another, no
+    checkpoint might ever become stable, and neither entries nor epoch records could be deleted.
+    """
+    if core.ending.is_checkpoint_overdue:
+        interval = core.checkpoints.interval
+        if core.log.last // interval > core.record.start_index // interval:
+            return None
+        if (core.log.last + 1) % interval == 0:
+            return batch_of(core)
+    return batch_of(core, (), core.ending.switch_wanted)
 
 
 def sign_entry(core: Core, batch: Batch) -> Entry:
@@ -111,7 +126,10 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
     # leader could fill its entries with old requests and seem to make progress.
     if any(core.pool.stale(digest) for digest in logged.requests):
         return "executed"
-    if not batch.envelopes and batch.switch is None and empty_entries.is_due(core, batch.stamp_ms):
+    # One empty entry in each interval may take the place of a SWITCH, see `_switch_batch`.
+    is_checkpoint = entry.header.index % core.checkpoints.interval == 0
+    is_empty = not batch.envelopes and batch.switch is None
+    if is_empty and (is_checkpoint or empty_entries.is_due(core, batch.stamp_ms)):
         return logged
     return check_envelopes(core, batch) or logged
 

@@ -220,6 +220,8 @@ class EpochEnd:
         """The SWITCH that this replica should propose now, as the leader."""
         self.switch_since_ms: int | None = None
         """Since when the leader could have proposed a SWITCH."""
+        self.is_checkpoint_overdue = False
+        """True if the epochs so far have ended before their checkpoints became stable."""
         self.seal: Seal | None = None
         """This member's own SEAL."""
         self.seals: dict[int, Seal] = {}
@@ -253,6 +255,10 @@ class EpochEnd:
             self.switch_since_ms = None
         elif self.switch_since_ms is None:
             self.switch_since_ms = now_ms
+
+    def note_checkpoint(self, *, is_overdue: bool) -> None:
+        """Note whether a SWITCH has to wait for a stable checkpoint."""
+        self.is_checkpoint_overdue = is_overdue
 
     # --- SEALs -----------------------------------------------------------------------------------
 

@@ -335,7 +335,7 @@ class Admission:
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:
             return False
-        return index > engine.certified[self._epoch].record.start_index
+        return index > engine.chain.after(self._epoch, 1)[0].record.start_index
 
     def _unsigned_reply(self, outcome: Outcome) -> Reply:
         reply = Reply(

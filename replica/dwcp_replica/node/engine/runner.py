@@ -24,7 +24,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from dwcp.wire.envelope import decode_batch
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.peer import Certificate, Entry, Header
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -253,9 +253,9 @@ class Engine:
         return outline, None if outline.is_empty else self._checkpoints.view()
 
     @property
-    def certified(self) -> tuple[CertifiedRecord, ...]:
-        """The epoch records after genesis, with their certificates."""
-        return self._core.certified
+    def chain(self) -> RecordChain:
+        """The epoch records that are kept (Replica.chain)."""
+        return self._core.chain
 
     @property
     def peers(self) -> tuple[Member, ...]:
@@ -513,7 +513,8 @@ class Engine:
             return
         if store.applied_index >= following.start_index:
             self._next = None
-            self._enter(following.epoch)
+            if following.epoch != store.record.epoch:
+                store.enter(following)
 
     def _enter(self, epoch: int) -> None:
         """Tell the store which record the next entry belongs to."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dwcp.wire.epochs import Records
 from dwcp.wire.members.peer import Commit, Prepare
 from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
 from dwcp_replica.consensus.effects import MessageRefused, Received, TransferStarted
@@ -34,7 +35,7 @@ def refreshed(entries: int = 9) -> Stateful:
 
 def shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> list[object]:
     ready = talk.replicas[member].step(Received(3, asked))
-    return [out.message for out in ready.send]
+    return [out.message for out in ready.send if not isinstance(out.message, Records)]
 
 
 def checkpoint_shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> int:
