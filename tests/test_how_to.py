@@ -53,7 +53,7 @@ def test_the_console_guide_works(here: Path) -> None:
 def test_the_members_guide_works(here: Path) -> None:
     with Page("how-to/members.md", here) as page:
         up(page)
-        page.run("dwcp up", "dwcp admin rotate-key")
+        page.run("dwcp up", "dwcp admin rotate-key", "dwcp admin rotate-admin-key")
         assert "quickstart-6" in page.run("dwcp admin add").splitlines()[-1]
         page.run("dwcp admin remove")
         assert "quickstart-1" not in page.run("dwcp admin replace").splitlines()[-1]

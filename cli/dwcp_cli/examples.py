@@ -59,6 +59,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "admin refresh": [""],
     "admin remove": ["quickstart-4 quickstart-5 quickstart-6"],
     "admin replace": ["quickstart-1"],
+    "admin rotate-admin-key": [""],
     "admin rotate-key": ["quickstart-1"],
     "verify-chain": ["--anchor anchor.json"],
     "backup": ["create --to ./backups"],

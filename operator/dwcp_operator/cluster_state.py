@@ -55,6 +55,23 @@ class MemberContact:
 
 
 @dataclass(frozen=True, slots=True)
+class AdminKeys:
+    """The stored admin key, and its successor during a rotation.
+
+    `requested` is the value of the annotation that asked for the newest of them.
+    """
+
+    key: Ed25519Signer
+    successor: Ed25519Signer | None
+    requested: str
+
+    def find(self, public_key: bytes) -> Ed25519Signer | None:
+        """The one with this public key."""
+        held = (self.key, self.successor)
+        return next((one for one in held if one and one.public_key == public_key), None)
+
+
+@dataclass(frozen=True, slots=True)
 class ClientKey:
     """A client's private key, and the annotations that asked for this key."""
 

@@ -7,8 +7,13 @@ raise ActionError: the loop reports it and tries again in the next round.
 from collections.abc import Awaitable, Collection, Iterator, Mapping
 from typing import Protocol
 
-from dwcp.identity import Ed25519Signer
-from dwcp_operator.cluster_state import ClientKey, ClusterState, MemberContact, ServedBackup
+from dwcp_operator.cluster_state import (
+    AdminKeys,
+    ClientKey,
+    ClusterState,
+    MemberContact,
+    ServedBackup,
+)
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.pods import PodTemplate
@@ -35,7 +40,7 @@ class Platform(Protocol):
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Report why nothing can be done for this resource."""
 
-    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
+    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Actions that reconcile the platform's supporting objects, by name."""
 
     # --- members ---------------------------------------------------------------------------------
@@ -63,8 +68,14 @@ class Platform(Protocol):
 
     # --- keys and genesis ------------------------------------------------------------------------
 
-    def admin_key(self) -> Ed25519Signer:
-        """The admin's key. Raises StoreError."""
+    def admin_keys(self) -> AdminKeys:
+        """The admin's keys. Raises StoreError."""
+
+    async def create_next_admin_key(self) -> None:
+        """Store a successor of the admin key, and the annotation that asks for it."""
+
+    async def promote_admin_key(self) -> None:
+        """Replace the admin key with its successor, in one step."""
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """The existing keys of the clients that the resource names. Raises StoreError."""

@@ -123,7 +123,10 @@ class Simulation:
         """End all faults, and check all guarantees. Raises Violation."""
         self.heal()
         began_ms = self.world.now_ms
-        if not self.world.run(began_ms + LIVENESS_MS, self._is_settled):
+        is_settled = self.world.run(began_ms + LIVENESS_MS, self._is_settled)
+        if (misuse := self.admin.misuse()) is not None:
+            raise Violation(f"validity: {misuse}")
+        if not is_settled:
             raise Violation(f"liveness: {self._describe_stall()}")
         self._check_leader_changes()
         calls = [call for client in self.clients[: self.scenario.clients] for call in client.calls]
@@ -318,6 +321,8 @@ class Simulation:
         match fault:
             case plan.Refresh():
                 self.admin.refresh()
+            case plan.RotateAdminKey():
+                self.admin.rotate(self._keys.signer(self._rng(repr(fault)).randbytes(32)))
             case plan.Switch(protocol):
                 self.admin.switch(protocol)
             case plan.Replace(member):

@@ -148,6 +148,13 @@ class LoseVolume(_Timed):
 
 
 @dataclass(frozen=True, slots=True)
+class RotateAdminKey(_Timed):
+    """The admin replaces its key. A thief then uses the old one."""
+
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Refresh(_Timed):
     """The admin orders a new epoch with the same members."""
 
@@ -197,6 +204,7 @@ Fault = (
     | DamageLog
     | LoseVolume
     | Refresh
+    | RotateAdminKey
     | Replace
     | Resize
     | Switch
@@ -470,8 +478,10 @@ def _epochs(rng: Random, n: int, trust: Trust) -> tuple[Fault, ...]:
     for _ in range(rng.choice((1, 1, 2, 3))):
         at_ms = rng.randint(20, 1500)
         match rng.randrange(6):
-            case 0 | 1:
+            case 0:
                 faults.append(Refresh(at_ms))
+            case 1:
+                faults.append(RotateAdminKey(at_ms))
             case 2 | 3:
                 faults.append(Replace(rng.randrange(n), at_ms))
             case 4:

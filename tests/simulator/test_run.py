@@ -29,6 +29,7 @@ from dwcp_sim.scenario import (
     Refresh,
     Replace,
     Resize,
+    RotateAdminKey,
     SendPanics,
     Slow,
     Stop,
@@ -149,7 +150,7 @@ def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None
     kinds = {type(fault) for scenario in scenarios for fault in scenario.faults}
     assert kinds == {
         *(Crash, Stop, Cut, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
-        *(Refresh, Replace, Resize, Switch, SendPanics),
+        *(Refresh, Replace, Resize, RotateAdminKey, Switch, SendPanics),
     }
     assert all(
         len(scenario.faulty) <= (scenario.n - 1) // 3
@@ -165,6 +166,7 @@ def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None
     assert not any(scenario.liars for scenario in trusting)
     assert all(len(scenario.faulty) <= (scenario.n - 1) // 2 for scenario in trusting)
     ends = {type(fault) for scenario in trusting for fault in scenario.faults}
+    assert RotateAdminKey in ends
     assert ends >= {DamageLog, LoseVolume, Refresh, Replace, Resize, Switch, SendPanics}
 
 

@@ -1367,6 +1367,48 @@ spec:
                       epoch:
                         description: Keys from before this epoch are replaced, one member at a time.
                         type: integer
+              adminKey:
+                description: The admin key.
+                type: object
+                required:
+                - publicKey
+                - epoch
+                - since
+                - held
+                properties:
+                  publicKey:
+                    description: 'The public key: 64 hex digits.'
+                    type: string
+                    pattern: ^[0-9a-f]{64}$
+                  epoch:
+                    description: The first epoch of this key.
+                    type: integer
+                  since:
+                    description: When the operator first saw this key in force.
+                    type: string
+                    format: date-time
+                  held:
+                    description: Whether the operator has the private key.
+                    type: boolean
+                  foreignChanges:
+                    description: The last 8 epochs in which somebody else added or changed a member, a
+                      client or this key.
+                    type: array
+                    default: []
+                    items:
+                      description: A change that was ordered with the admin key, but not by the operator.
+                      type: object
+                      required:
+                      - epoch
+                      - what
+                      properties:
+                        epoch:
+                          description: The epoch that began with the change.
+                          type: integer
+                        what:
+                          description: What changed.
+                          type: string
+                          maxLength: 300
               access:
                 description: What clients may do according to the members, if spec.access is set.
                 type: array

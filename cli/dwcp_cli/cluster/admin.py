@@ -19,7 +19,7 @@ from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
 from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_operator.admin.anchor import check_anchor
-from dwcp_operator.admin.directory import load_admin_key, load_genesis
+from dwcp_operator.admin.directory import admin_key_of, load_genesis
 from dwcp_operator.admin.epochs import MODES, force_protocol, newest_chain, refresh_epoch
 
 RELEASE: Final = "release"
@@ -38,6 +38,7 @@ for _command in (
     members.remove,
     members.replace,
     members.rotate_key,
+    members.rotate_admin_key,
     clients.client,
 ):
     admin.add_command(_command)
@@ -76,8 +77,9 @@ def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 @exit_on_admin_errors()
 def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
-    genesis, signer = load_genesis(data_dir).record, load_admin_key(data_dir)
+    genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
+    signer = admin_key_of(data_dir, chain.current)
     show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
 
 
@@ -114,6 +116,7 @@ def _row(record: EpochRecord) -> dict[str, object]:
         "members": ",".join(member.name for member in record.members),
         "clients": ",".join(client.name for client in record.clients),
         "barred": ",".join(record.members[m].name for m in record.barred) or "-",
+        "admin": record.admin.hex()[:16],
         "record": record.hash().hex(),
     }
 

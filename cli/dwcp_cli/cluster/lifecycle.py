@@ -414,6 +414,9 @@ def _print_status(tree: Mapping[str, Any]) -> None:
                 click.echo(f"{member['name']}: {what}: {cell_text(member[what])}")
     if switch := tree.get("lastSwitch"):
         click.echo(_describe_switch(switch) + "\n")
+    if (key := tree.get("adminKey")) and key["epoch"]:
+        since = f"since epoch {key['epoch']} ({key['since']})"
+        click.echo(f"admin key {key['publicKey'][:16]} {since}\n")
     if tree.get("learners"):
         click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]

@@ -1,4 +1,4 @@
-"""`dwcp scale`, `dwcp restart` and `dwcp admin add|remove|replace|rotate-key`.
+"""`dwcp scale`, `dwcp restart` and `dwcp admin add|remove|replace|rotate-key|rotate-admin-key`.
 
 Each is a short form of a change to the cluster's manifest, as `dwcp up -f` applies it.
 """
@@ -69,6 +69,26 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
         with progress("waiting for the next epoch", timeout_s, at_most=True):
             changes.rotate_member_key(layout, name, timeout_s)
         _print_epoch(control.follow(layout, 0, timeout_s, say))
+
+
+@click.command("rotate-admin-key")
+@DATA
+@TIMEOUT
+@RESULT
+def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
+    """Replace the admin key. From the next epoch on, the old one has no effect."""
+    from dwcp_operator.local import changes
+
+    with (
+        local_cluster(data_dir) as layout,
+        progress("waiting for the next epoch", timeout_s, at_most=True),
+    ):
+        record = changes.rotate_admin_key(layout, timeout_s)
+    show(
+        {"epoch": record.admin_epoch, "publicKey": record.admin.hex()},
+        f"epoch {record.admin_epoch}: the admin key is {record.admin.hex()}. "
+        f"Replace your copies of {layout.admin_key}.",
+    )
 
 
 @click.command()

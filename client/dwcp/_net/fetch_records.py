@@ -32,9 +32,11 @@ async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
     aren't kept: a replaced Pod has a new one under the same name.
     """
     connector = aiohttp.TCPConnector(force_close=True, use_dns_cache=False)
-    async with aiohttp.ClientSession(connector=connector) as http:
-        yield http
-    await asyncio.sleep(TLS_END_S)
+    try:
+        async with aiohttp.ClientSession(connector=connector) as http:
+            yield http
+    finally:
+        await asyncio.sleep(TLS_END_S)
 
 
 async def records_of(

@@ -142,9 +142,10 @@ def successor_fault(
     # records).
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    # Not even a quorum may replace the admin key, because anchors depend on it.
-    if (record.cluster_id, record.admin) != (genesis.cluster_id, genesis.admin):
+    if record.cluster_id != genesis.cluster_id:
         return f"record {record.epoch} belongs to another cluster"
+    if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
+        return fault
     if record.start_index < previous.start_index or _contradicts_itself(record):
         return f"record {record.epoch} contradicts itself"
     scope, ended = Scope(genesis.hash(), record.previous), record.epoch - 1
@@ -161,6 +162,24 @@ def successor_fault(
     for vote in certified.votes:
         if not verifier.verify(members[vote.member].identity, signed, vote.sig):
             return f"a signature on record {record.epoch} does not verify"
+    return None
+
+
+def admin_fault(
+    genesis: EpochRecord, previous: EpochRecord, record: EpochRecord, verifier: Verifier
+) -> str | None:
+    """Check that a record keeps the admin key, or that the previous key has handed over."""
+    change = record.admin_change
+    if (record.admin, change) == (previous.admin, previous.admin_change):
+        return None
+    # A quorum alone must not replace the key. A thief of former members' keys could otherwise
+    # appoint an admin, and sign anchors for a false chain.
+    if (
+        change is None
+        or (change.epoch, change.key) != (record.epoch, record.admin)
+        or not change.is_signed(genesis.hash(), previous.admin, verifier)
+    ):
+        return f"record {record.epoch} changes the admin key without the signatures of both keys"
     return None
 
 
@@ -303,8 +322,11 @@ class RecordChain:
     def anchor_fault(self, anchor: Anchor) -> str | None:
         """Check that the admin's anchor confirms this chain. Returns what is wrong, or None."""
         signed = anchor.signing_bytes(self.genesis.hash())
-        if not self._verifier.verify(self.genesis.admin, signed, anchor.sig):
-            return "the anchor's signature is not the admin's"
+        # Only the newest key counts, also for an older epoch: a replaced key may have leaked.
+        if not self._verifier.verify(self.current.admin, signed, anchor.sig):
+            since = self.current.admin_epoch
+            hint = f": the key was replaced in epoch {since}, so get a new anchor" if since else ""
+            return f"the anchor's signature is not the admin's{hint}"
         record = self.at(anchor.epoch)
         if record is None:
             return f"the anchor names epoch {anchor.epoch}, the chain ends at {self.current.epoch}"

@@ -107,6 +107,27 @@ class Parameters(Struct, frozen=True, array_like=True):
     keep_revisions: Count = 0
 
 
+class AdminChange(Struct, frozen=True, array_like=True):
+    """The admin key is `key` from `epoch` on. `sig` is by the old key, `proof` by the new."""
+
+    epoch: Count
+    key: PublicKey
+    sig: Signature
+    proof: Signature
+
+    def signing_bytes(self, genesis: bytes) -> bytes:
+        """The bytes that both keys sign. `genesis` is the hash of the genesis record."""
+        payload = self.epoch.to_bytes(8, "big") + self.key
+        return Scope(genesis, ZERO_HASH).signing_bytes("admin-change", payload)
+
+    def is_signed(self, genesis: bytes, previous_key: bytes, verifier: Verifier) -> bool:
+        """True if both keys have signed."""
+        signed = self.signing_bytes(genesis)
+        # Without the proof, a mistyped key would lock everybody out forever.
+        is_held = verifier.verify(self.key, signed, self.proof)
+        return is_held and verifier.verify(previous_key, signed, self.sig)
+
+
 class EpochRecord(Struct, frozen=True, array_like=True):
     """The record of one epoch. A member's number is its position in `members`.
 
@@ -121,6 +142,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
       may still run the other protocol.
     - `configuration` is a digest of all changes of members, clients and the admin key since
       genesis, where it is zero. It shows that a chain with gaps lacks none of them.
+    - `admin_change` is the change that made `admin` the admin key, or None for the first key.
     """
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
@@ -142,6 +164,12 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     barred: tuple[Count, ...] = ()
     forced: Protocol | None = None
     configuration: Hash = ZERO_HASH
+    admin_change: AdminChange | None = None
+
+    @property
+    def admin_epoch(self) -> int:
+        """The first epoch of the admin key."""
+        return 0 if self.admin_change is None else self.admin_change.epoch
 
     def hash(self) -> bytes:
         """The hash that identifies the record: 32 bytes over its canonical encoding."""
@@ -266,8 +294,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     message = genesis_signing_bytes(record)
     if record.epoch != 0 or record.start_index != 0 or record.start_term != 0:
         return "a genesis record must have epoch 0 and start at index 0"
-    if record.seals != ZERO_HASH or record.barred:
-        return "a genesis record must not refer to SEALs or bar members"
+    if record.seals != ZERO_HASH or record.barred or record.admin_change is not None:
+        return "a genesis record must not refer to SEALs, bar members or change the admin key"
     # The origin is not signed by itself. Only this hash keeps it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -13,7 +14,7 @@ from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import SignedGenesis, check_genesis
+from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError
 
 Warn = Callable[[str], None]
@@ -33,12 +34,30 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
     return signed
 
 
-def load_admin_key(data_dir: Path) -> Ed25519Signer:
-    """Load the admin key. Raises NoClusterError."""
+def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519Signer:
+    """Load the admin key. Raises NoClusterError.
+
+    If `record` names the next key of a rotation that is not finished, load that one.
+    """
+    with suppress(KeyFileError):
+        successor = Ed25519Signer.load(data_dir / "admin.next.key")
+        if record is not None and record.admin == successor.public_key:
+            return successor
     try:
         return Ed25519Signer.load(data_dir / "admin.key")
     except KeyFileError as error:
         raise NoClusterError(str(error)) from None
+
+
+def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
+    """Load the admin key that `record` names. Raises AdminError if the directory lacks it."""
+    key = load_admin_key(data_dir, record)
+    if key.public_key != record.admin:
+        raise AdminError(
+            f"the admin key in {data_dir} is not the one in force since epoch "
+            f"{record.admin_epoch}: copy the current admin.key there"
+        )
+    return key
 
 
 def load_records(data_dir: Path, warn: Warn) -> tuple[CertifiedRecord, ...]:

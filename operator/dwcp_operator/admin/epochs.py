@@ -29,7 +29,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member, Protocol, scope_of
 from dwcp_operator.admin.directory import (
     Warn,
-    load_admin_key,
+    admin_key_of,
     load_genesis,
     load_records,
     load_trust,
@@ -71,7 +71,8 @@ async def force_protocol(
 async def _order(
     data_dir: Path, timeout_s: float, change: Change, matches: Matches, warn: Warn
 ) -> EpochRecord:
-    genesis, signer = load_genesis(data_dir).record, load_admin_key(data_dir)
+    genesis = load_genesis(data_dir).record
+    signer = admin_key_of(data_dir, (await newest_chain(genesis, data_dir, warn)).current)
     known, trust = load_records(data_dir, warn), load_trust(data_dir)
     return await order_epoch(genesis, signer, timeout_s, change, matches, known, trust, warn)
 

@@ -58,6 +58,9 @@ class Recovery:
                 shutil.copytree(source, self.new_dir / name)
             elif source.exists():
                 shutil.copy2(source, self.new_dir / name)
+        # An unfinished rotation means that the old admin key may have leaked.
+        if (successor := self.data_dir / "admin.next.key").exists():
+            shutil.copy2(successor, self.new_dir / "admin.key")
         tree: dict[str, Any] = yaml.safe_load((self.data_dir / "manifest.yaml").read_text())
         # Our annotations are orders to the old cluster, such as to replace a member or a key.
         annotations = tree["metadata"].get("annotations", {}).items()

@@ -122,7 +122,7 @@ class Clients:
             # A client without an entry has all rights. So its rights are set before the epoch that
             # adds it, or it could do anything in between.
             protocol = protocol_for(chain.current, parameters)
-            admin = self._platform.admin_key()
+            admin = self._genesis.admin_key()
             order = settings_order(chain, wanted, admin, parameters, protocol)
             encoded = msgspec.msgpack.encode(order)
             await post_to_all(self._observer.probes(), "/dwcp/v1/orders", encoded)

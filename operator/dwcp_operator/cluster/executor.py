@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from typing import Final
 
 from dwcp.identity import KeyFileError
+from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.member_changes import MemberChanges
@@ -37,6 +38,7 @@ class Executor:
         self._metrics = metrics
         self._changes = MemberChanges(platform, genesis, observer)
         self.clients = Clients(platform, genesis, observer)
+        self.admin_key = AdminKey(platform, genesis, observer)
         self.failures: dict[str, str] = {}
         self.files_changed = False
         """Whether the last round changed client files that the next one must read."""
@@ -47,6 +49,9 @@ class Executor:
         The platform was read in this round. Raises LeaseLostError.
         """
         self.failures, self.files_changed = {}, False
+        votes = len(seen.good) >= quorum(seen.n) and not seen.desired.hibernate
+        # First, because members carry out only one order in each epoch, and this one is urgent.
+        await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
         for step in seen.steps:
@@ -54,13 +59,12 @@ class Executor:
                 name, member = type(step).__name__, getattr(step, "member", "")
                 if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
                     self._metrics.steps.labels(name).inc()
-        votes = len(seen.good) >= quorum(seen.n) and not seen.desired.hibernate
         await self._try("clients", self._serve_clients(votes=votes))
 
     async def _serve_clients(self, *, votes: bool) -> None:
         self.files_changed = await self.clients.round(votes=votes)
 
-    async def _try(self, what: str, action: Awaitable[None]) -> bool:
+    async def _try(self, what: str, action: Awaitable[object]) -> bool:
         try:
             await action
         except FAILURES as error:

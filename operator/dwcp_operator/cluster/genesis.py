@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.identity import Ed25519Verifier
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
@@ -107,6 +107,14 @@ class Genesis:
             old_keys=_old_keys(self.chain, known),
         )
 
+    def admin_key(self) -> Ed25519Signer:
+        """The admin key of the current record. Raises StoreError if the platform lacks it."""
+        assert self.chain is not None, "there is a genesis"
+        key = self._platform.admin_keys().find(self.chain.current.admin)
+        if key is None:
+            raise StoreError("the stored admin key is not the one in force")
+        return key
+
     def collect(self, returned: SignedGenesis) -> None:
         """Add the signatures that a member returned. The caller has verified them.
 
@@ -125,7 +133,7 @@ class Genesis:
 
         Raises ActionError when one was stored before.
         """
-        admin = self._platform.admin_key()
+        admin = self._platform.admin_keys().key
         record = self._record(identities, admin.public_key)
         signed = SignedGenesis(
             record=record,
@@ -165,8 +173,9 @@ class Genesis:
         """
         problem = self._foreign(signed.record)
         # A genesis names its own admin key, so a lying member can sign a valid one. Only our key
-        # shows that it is the genesis that we created.
-        if problem is None and signed.record.admin != self._platform.admin_key().public_key:
+        # shows that it is the genesis that we created: a record names only a key that has signed.
+        admins = (signed.record.admin, chain.current.admin)
+        if problem is None and not any(map(self._platform.admin_keys().find, admins)):
             problem = "another admin key signed it"
         if problem is not None:
             raise StoreError(f"a member holds a genesis that is not this cluster's: {problem}")

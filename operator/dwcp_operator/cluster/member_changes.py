@@ -35,7 +35,7 @@ class MemberChanges:
         probe = self._observer.probe(member)
         if probe is None or token is None:
             raise ProbeError(f"{member} has no address or no token yet")
-        invitation = changes.invitation(signed, self._chain, self._platform.admin_key())
+        invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
         # invite it into another cluster.
@@ -60,7 +60,7 @@ class MemberChanges:
         probe, record = self._observer.probe(name), self._chain.current
         if probe is None:
             raise ProbeError(f"{name} has no address")
-        key = await next_key(probe, self._chain.genesis, record, self._platform.admin_key())
+        key = await next_key(probe, self._chain.genesis, record, self._genesis.admin_key())
         members = [
             msgspec.structs.replace(member, identity=key) if member.name == name else member
             for member in record.members
@@ -68,7 +68,7 @@ class MemberChanges:
         await self._post("/dwcp/v1/orders", members)
 
     async def _post(self, path: str, members: list[Member]) -> None:
-        order = changes.order(self._chain, members, self._platform.admin_key())
+        order = changes.order(self._chain, members, self._genesis.admin_key())
         await post_to_all(self._observer.probes(), path, msgspec.msgpack.encode(order))
 
     def _new(self, name: str) -> Member:

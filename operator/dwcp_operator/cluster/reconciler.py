@@ -83,6 +83,7 @@ class Reconciler:
         self._genesis = Genesis(platform)
         self._observer = Observer(platform, self._genesis, http)
         self._executor = Executor(platform, self._genesis, self._observer, metrics)
+        self._admin_key = self._executor.admin_key
         self._agreed = AgreedSettings(
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
         )
@@ -153,6 +154,7 @@ class Reconciler:
             failures = self._executor.failures
             self._failed_rounds = self._failed_rounds + 1 if failures else 0
             again = acts or bool(failures) or self._executor.files_changed
+            again = again or (self._quorum_since is not None and bool(self._admin_key.pending()))
             self._stale = self._stale or again
         state = self._platform.state
         documents, before = state.cluster.spec.documents, state.status
@@ -208,7 +210,8 @@ class Reconciler:
         members = None if known is None else known.members
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
         wanted = with_settings(asked, record, cluster.spec)
-        return replace(wanted, settings=(*wanted.settings, *self._executor.clients.pending()))
+        pending = (*self._executor.clients.pending(), *self._admin_key.pending())
+        return replace(wanted, settings=(*wanted.settings, *pending))
 
     async def current_status(self) -> ClusterStatus | None:
         """Compute the status without changing anything. None if the resource is gone."""
@@ -291,7 +294,12 @@ class Reconciler:
             failing=failing_since(seen, before, now),
         )
         update = {"storage_size": state.storage_size, "gateway": state.gateway}
-        return status.model_copy(update=update)
+        status = status.model_copy(update={**update, "admin_key": self._admin_key.status(now)})
+        for concern in self._admin_key.concerns(status.admin_key):
+            status = _with_trouble(before, status, concern.message, concern.reason)
+            if status.summary == "Healthy":
+                status = status.model_copy(update={"summary": concern.summary})
+        return status
 
     def _membership(self, before: ClusterStatus | None, seen: Situation) -> MembershipStatus | None:
         """The membership section of the status."""
@@ -355,24 +363,28 @@ def _progress(status: ClusterStatus) -> tuple[object, ...]:
 
 
 def _with_trouble(
-    before: ClusterStatus | None, after: ClusterStatus, trouble: str
+    before: ClusterStatus | None,
+    after: ClusterStatus,
+    trouble: str,
+    reason: EventReason = EventReason.ACTION_FAILED,
 ) -> ClusterStatus:
     """Add these problems to the condition Degraded."""
     old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
     since = old.last_transition_time if old and old.status == "True" else utc_now()
     shown = tuple(
-        _troubled(c, trouble, since) if c.type == "Degraded" else c for c in after.conditions
+        _troubled(c, trouble, reason, since) if c.type == "Degraded" else c
+        for c in after.conditions
     )
     return after.model_copy(update={"conditions": shown})
 
 
-def _troubled(condition: Condition, trouble: str, since: str) -> Condition:
+def _troubled(condition: Condition, trouble: str, reason: EventReason, since: str) -> Condition:
     if condition.status == "True":
         message = f"{condition.message}; {trouble}"
         return condition.model_copy(update={"message": message[:4096]})
     update = {
         "status": "True",
-        "reason": str(EventReason.ACTION_FAILED),
+        "reason": str(reason),
         "message": trouble[:4096],
         "last_transition_time": since,
     }

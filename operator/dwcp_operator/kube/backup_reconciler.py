@@ -168,7 +168,7 @@ class BackupReconciler:
         stamp = int(time.time())
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
-            permit = _permit(admin_of(admin), bytes.fromhex(genesis))
+            permit = _permit(admin_of(admin).key, bytes.fromhex(genesis))
             await self._writer.create(build.permit(attempt, permit))
             await self._writer.create(build.backup_pod(attempt, subject, self._settings.pod))
         except (StoreError, TakenError) as error:

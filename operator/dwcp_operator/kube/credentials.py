@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 from dwcp.identity import Ed25519Signer
-from dwcp_operator.cluster_state import ClientKey
+from dwcp_operator.cluster_state import AdminKeys, ClientKey
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.resource.access import rotations
+from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
 
 
-def admin_of(secret: Object) -> Ed25519Signer:
-    """The admin's key in its Secret. Raises StoreError."""
-    return _key(secrets.data_of(secret).get(secrets.ADMIN_KEY), secret["metadata"]["name"])
+def admin_of(secret: Object) -> AdminKeys:
+    """The admin's keys in their Secret. Raises StoreError."""
+    data, metadata = secrets.data_of(secret), secret["metadata"]
+    following = data.get(secrets.NEXT_ADMIN_KEY)
+    return AdminKeys(
+        key=_key(data.get(secrets.ADMIN_KEY), metadata["name"]),
+        successor=None if following is None else _key(following, metadata["name"]),
+        requested=(metadata.get("annotations") or {}).get(ROTATE_ADMIN_KEY_ANNOTATION, ""),
+    )
 
 
-def admin_key(snapshot: Snapshot) -> Ed25519Signer:
-    """The admin's key. Raises StoreError."""
+def admin_secret(snapshot: Snapshot) -> Object:
+    """The Secret with the admin's keys. Raises StoreError."""
     name = snapshot.subject.admin_secret
     secret = snapshot.find(SECRET, name)
     if secret is None:
         raise StoreError(f"the Secret {name} with the admin's key is missing: restore it")
-    return admin_of(secret)
+    return secret
 
 
 def client_keys(snapshot: Snapshot) -> dict[str, ClientKey]:

@@ -20,6 +20,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import TIMEOUT
 from dwcp_operator.cluster_state import (
+    AdminKeys,
     ClientKey,
     ClusterState,
     MemberContact,
@@ -184,7 +185,7 @@ class KubePlatform:
 
     # --- supporting objects ----------------------------------------------------------------------
 
-    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
+    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Reconcile Services, policies, the budget, monitoring, gateways and owner references."""
         snapshot, subject, self._reported = self._current, self._subject, ""
         faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
@@ -312,9 +313,25 @@ class KubePlatform:
 
     # --- keys ------------------------------------------------------------------------------------
 
-    def admin_key(self) -> Ed25519Signer:
-        """The admin key. Raises StoreError if it is missing."""
-        return credentials.admin_key(self._current)
+    def admin_keys(self) -> AdminKeys:
+        """The admin's keys. Raises StoreError if they are missing."""
+        return credentials.admin_of(credentials.admin_secret(self._current))
+
+    async def create_next_admin_key(self) -> None:
+        """Add a new key to the admin's Secret."""
+        secret, seed = credentials.admin_secret(self._current), Ed25519Signer.generate().seed
+        asked = self.state.cluster.admin_key_rotation
+        await self._patch_secret(secret, secrets.next_admin_patch(secret, seed, asked))
+
+    async def promote_admin_key(self) -> None:
+        """Overwrite the admin key in its Secret with the next one."""
+        secret = credentials.admin_secret(self._current)
+        await self._patch_secret(secret, secrets.promotion_patch(secret))
+
+    async def _patch_secret(self, secret: Object, patch: Object) -> None:
+        patched = await self._writer.merge(secret, patch)
+        objects = {**self._current.objects, (SECRET.kind, secret["metadata"]["name"]): patched}
+        self._remember(replace(self._current, objects=objects))
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """The clients' keys. Raises StoreError if they are missing or damaged."""

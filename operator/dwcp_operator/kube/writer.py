@@ -61,10 +61,10 @@ class Writer:
         applied = await self._api.apply(body)
         self._applied[key] = (wanted, applied["metadata"]["resourceVersion"])
 
-    async def merge(self, existing: Mapping[str, Any], patch: Object) -> None:
-        """Change an object that was read. Raises ApiError."""
+    async def merge(self, existing: Mapping[str, Any], patch: Object) -> Object:
+        """Change an object that was read, and return it. Raises ApiError."""
         self._require()
-        await self._api.merge(existing, patch)
+        return await self._api.merge(existing, patch)
 
     async def delete(self, existing: Mapping[str, Any]) -> None:
         """Remove exactly the object that was read. Raises ApiError."""

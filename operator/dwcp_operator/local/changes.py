@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from dwcp.client import Client
 from dwcp.errors import DWCPError
+from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.local import control, manifest_edits
 from dwcp_operator.local.errors import RefusedChangeError
@@ -59,6 +60,20 @@ def rotate_member_key(layout: Layout, name: str, timeout_s: float) -> None:
     before = control.newest_record(layout).members
     manifest_edits.edit(layout, manifest_edits.rotate_member_key(name))
     control.wait_for_record(layout, lambda record: record.members != before, timeout_s)
+
+
+def rotate_admin_key(layout: Layout, timeout_s: float) -> EpochRecord:
+    """Replace the admin key, and wait until the old one is erased. Raises KeyFileError too."""
+    status = asyncio.run(control.observe(layout)).admin_key
+    old = Ed25519Signer.load(layout.admin_key).public_key
+    if status is not None and not status.held:
+        raise RefusedChangeError(f"{layout.admin_key} is not the key in force: see `dwcp status`")
+    manifest_edits.edit(layout, manifest_edits.rotate_admin_key)
+
+    def is_done(record: EpochRecord) -> bool:
+        return old != record.admin == Ed25519Signer.load(layout.admin_key).public_key
+
+    return control.wait_for_record(layout, is_done, timeout_s)
 
 
 def _check_members(status: ClusterStatus, names: Sequence[str]) -> None:

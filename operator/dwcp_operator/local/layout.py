@@ -71,7 +71,7 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     """cluster.json: a local cluster's id (in hex) and ports.
 
     `members` are all running replicas. The epoch record says which of them vote. `key_requests` are
-    the rotation annotations for which clients got their current keys.
+    the rotation annotations for which clients and the admin got their newest keys.
     """
 
     format: int
@@ -101,7 +101,9 @@ class Layout:
         self.manifest = root / "manifest.yaml"
         """The manifest as applied."""
         self.admin_key = root / "admin.key"
-        """The private key that signs the genesis."""
+        """The private key that signs the genesis and orders."""
+        self.next_admin_key = root / "admin.next.key"
+        """Its successor, during a rotation."""
         self.record = root / "genesis-record.msgpack"
         """The genesis record with the admin's signature, before members have signed."""
         self.origin = root / "origin.msgpack"

@@ -24,6 +24,7 @@ from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import (
     REMOVE_MEMBERS_ANNOTATION,
     RESTART_ANNOTATION,
+    ROTATE_ADMIN_KEY_ANNOTATION,
     ROTATE_KEYS_ANNOTATION,
     DWCPCluster,
 )
@@ -85,6 +86,11 @@ def remove_members(names: Sequence[str], replicas: int) -> Callable[[Tree], None
 def rotate_member_key(name: str) -> Callable[[Tree], None]:
     """Request a new identity key for a member."""
     return lambda tree: _annotate(tree, ROTATE_KEYS_ANNOTATION, f"{name}@{secrets.token_hex(8)}")
+
+
+def rotate_admin_key(tree: Tree) -> None:
+    """Request a new admin key."""
+    _annotate(tree, ROTATE_ADMIN_KEY_ANNOTATION, secrets.token_hex(8))
 
 
 def add_client(name: str, rights: Mapping[str, object] | None) -> Callable[[Tree], None]:

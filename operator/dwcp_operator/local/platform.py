@@ -20,6 +20,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster_state import (
+    AdminKeys,
     ClientKey,
     ClusterState,
     MemberContact,
@@ -35,7 +36,12 @@ from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.resource.access import rotations
-from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, Storage
+from dwcp_operator.resource.cluster import (
+    ROTATE_ADMIN_KEY_ANNOTATION,
+    ClusterStatus,
+    DWCPCluster,
+    Storage,
+)
 from dwcp_operator.resource.manifest import ManifestError
 from dwcp_operator.resource.pods import (
     Placement,
@@ -46,7 +52,7 @@ from dwcp_operator.resource.pods import (
 )
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
-from dwcp_runtime.files import PUBLIC, replace_file, write_once
+from dwcp_runtime.files import PUBLIC, replace_file, sync_directory, write_once
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
@@ -149,7 +155,7 @@ class LocalPlatform:
             self._emit(problem)
         self._reported = problem
 
-    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
+    def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """A local cluster has no supporting objects."""
         del seen
         self._reported = ""
@@ -268,9 +274,23 @@ class LocalPlatform:
         names = self._cluster.spec.clients
         return {name: self._layout.client_key(i, name) for i, name in enumerate(names)}
 
-    def admin_key(self) -> Ed25519Signer:
-        """The admin key. Raises StoreError if it is missing."""
-        return _load(self._layout.admin_key)
+    def admin_keys(self) -> AdminKeys:
+        """The admin's keys. Raises StoreError if they are missing."""
+        following = self._layout.next_admin_key
+        successor = _load(following) if following.exists() else None
+        requested = self._file.key_requests.get(ROTATE_ADMIN_KEY_ANNOTATION, "")
+        return AdminKeys(_load(self._layout.admin_key), successor, requested)
+
+    async def create_next_admin_key(self) -> None:
+        """Write a new key. A crash before the request is stored causes one more rotation."""
+        write_once(self._layout.next_admin_key, _new_key())
+        asked = {ROTATE_ADMIN_KEY_ANNOTATION: self._cluster.admin_key_rotation}
+        self._store(key_requests={**self._file.key_requests, **asked})
+
+    async def promote_admin_key(self) -> None:
+        """Rename the next key's file."""
+        self._layout.next_admin_key.replace(self._layout.admin_key)
+        sync_directory(self._layout.root)
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """The clients' keys. Raises StoreError if one is damaged."""

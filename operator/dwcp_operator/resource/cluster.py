@@ -58,6 +58,7 @@ KIND: Final = "DWCPCluster"
 PAUSED_ANNOTATION: Final = "dwcp.dev/paused"
 RESTART_ANNOTATION: Final = "dwcp.dev/restart"
 ROTATE_KEYS_ANNOTATION: Final = "dwcp.dev/rotate-keys"
+ROTATE_ADMIN_KEY_ANNOTATION: Final = "dwcp.dev/rotate-admin-key"
 REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
 HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
 PLURAL: Final = "dwcpclusters"
@@ -388,6 +389,30 @@ class MembershipStatus(Model):
     """The last requested change of identity keys."""
 
 
+class ForeignChange(Model):
+    """A change that was ordered with the admin key, but not by the operator."""
+
+    epoch: int
+    """The epoch that began with the change."""
+    what: Annotated[str, Field(max_length=300)]
+    """What changed."""
+
+
+class AdminKeyStatus(Model):
+    """The admin key that is in force, according to the newest epoch record."""
+
+    public_key: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
+    """The public key: 64 hex digits."""
+    epoch: int
+    """The first epoch of this key."""
+    since: Time
+    """When the operator first saw this key in force."""
+    held: bool
+    """Whether the operator has the private key."""
+    foreign_changes: Annotated[tuple[ForeignChange, ...], Field(strict=False)] = ()
+    """The last 8 epochs in which somebody else added or changed a member, a client or this key."""
+
+
 class ClusterStatus(Model):
     """The observed state of the cluster. A member's report about itself may be false, so epoch,
     view, primary and mode are shown only when f+1 verified reports agree."""
@@ -430,6 +455,8 @@ class ClusterStatus(Model):
     """The state of the last update."""
     membership: MembershipStatus | None = None
     """The members, and those that are being added."""
+    admin_key: AdminKeyStatus | None = None
+    """The admin key."""
     access: Annotated[tuple[AccessStatus, ...], Field(strict=False)] = ()
     """What clients may do according to the members, if spec.access is set."""
     gateway: GatewayStatus | None = None
@@ -492,6 +519,11 @@ class DWCPCluster(Model):
         """The annotation that rotates identity keys when it changes; NAME@VALUE for one member."""
         asked = self.metadata.annotations.get(ROTATE_KEYS_ANNOTATION)
         return None if asked is None else asked[:64]
+
+    @property
+    def admin_key_rotation(self) -> str:
+        """The annotation that rotates the admin key when it changes; empty if there is none."""
+        return self.metadata.annotations.get(ROTATE_ADMIN_KEY_ANNOTATION, "")
 
     @property
     def removals(self) -> frozenset[str]:

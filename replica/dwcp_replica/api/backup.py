@@ -50,7 +50,9 @@ class BackupHandler:
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        if (problem := self._permit_problem(request.headers.get(PERMIT_HEADER, ""))) is not None:
+        admin = (records[-1] if records else genesis).record.admin
+        shown = request.headers.get(PERMIT_HEADER, "")
+        if (problem := self._permit_problem(shown, admin)) is not None:
             return self._problems.json(403, "permit", problem)
         trust(request)
         after = request.query.get("after")
@@ -105,8 +107,8 @@ class BackupHandler:
         await response.write_eof()
         return response
 
-    def _permit_problem(self, text: str) -> str | None:
-        """Why a permit is invalid; None if it is valid."""
+    def _permit_problem(self, text: str, admin: bytes) -> str | None:
+        """Why a permit is invalid; None if it is valid. `admin` is the current admin key."""
         genesis = self._host.genesis()
         assert genesis is not None, "the caller has checked it"
         how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
@@ -117,7 +119,7 @@ class BackupHandler:
         # A backup contains every key, whatever the clients' roles allow, so only the admin may
         # grant it. The genesis hash keeps a permit for another cluster from working here.
         signed = permit.signing_bytes(genesis.record.hash())
-        if not Ed25519Verifier.check(genesis.record.admin, signed, permit.sig):
+        if not Ed25519Verifier.check(admin, signed, permit.sig):
             return f"the permit is not signed by this cluster's admin: {how}"
         left_ms = permit.expires_ms - int(time.time() * 1000)
         # A permit can be replayed by anyone who has seen it, so it must expire soon.

@@ -24,6 +24,8 @@ _MESSAGES: Final = {
     "and Crash trust 1, 3 or 5",
     "switch-clients": "an order for clients must list at least one. "
     "Each needs a unique name and key, and must not use a member's key",
+    "switch-admin": "a new admin key must be unused, and both the current key and the new one "
+    "must sign the change for the epoch after {epoch}",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",
 }
 

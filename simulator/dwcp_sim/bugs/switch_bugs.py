@@ -13,6 +13,8 @@ from typing import Any, Final
 from dwcp.wire.epochs import SwitchProof
 from dwcp.wire.members.peer import Commit, Header, vote_signing_bytes
 from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.records import AdminChange
+from dwcp.wire.signing import Verifier
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import Retired
 from dwcp_replica.consensus.epochs import epoch_switch, seals, slot, values
@@ -27,7 +29,7 @@ from dwcp_replica.consensus.rules import triggers
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import DAMAGED_TAIL, JOINING, REFRESHED, acks_after_seal
 from dwcp_sim.explore import invariants
-from dwcp_sim.scenario import Crash, Cut, Lose, Refresh, SendPanics
+from dwcp_sim.scenario import Crash, Cut, Lose, Refresh, RotateAdminKey, SendPanics
 from dwcp_sim.world.network import Link
 
 
@@ -144,6 +146,28 @@ def old_order(patches: Patches) -> None:
     patches.set(triggers, "_order_fault", order_fault)
 
 
+def old_admin_key(patches: Patches) -> None:
+    """An admin key that was replaced can still sign orders."""
+    original, known = triggers._order_fault, set[bytes]()
+
+    def order_fault(membership: Membership, order: AdminSwitch) -> str | None:
+        known.add(membership.record.admin)
+        reason, signed = original(membership, order), order.signing_bytes(membership.scope)
+        is_signed = any(membership.verifier.verify(key, signed, order.sig) for key in known)
+        return None if reason == "switch-signature" and is_signed else reason
+
+    patches.set(triggers, "_order_fault", order_fault)
+
+
+def admin_key_without_proof(patches: Patches) -> None:
+    """A new admin key comes into force without its own signature."""
+
+    def is_signed(self: AdminChange, genesis: bytes, key: bytes, verifier: Verifier) -> bool:
+        return verifier.verify(key, self.signing_bytes(genesis), self.sig)
+
+    patches.set(AdminChange, "is_signed", is_signed)
+
+
 def switch_certificate_unverified(patches: Patches) -> None:
     """A SWITCH counts as committed without a valid certificate."""
     original = triggers._is_valid_switch_proof
@@ -214,6 +238,8 @@ CUT_LEADER: Final = Setting(
 )
 """The clients can still reach a leader that the other members have replaced."""
 
+ROTATED: Final = Setting(n=4, liars={}, faults=(RotateAdminKey(150),))
+
 BUGS: Final[tuple[tuple[str, Any, SearchSpace, int], ...]] = (
     ("cert-acks-after-seal", cert_acks_after_seal, REFRESHED, 20),
     ("seal-hides-prepared", seal_hides_prepared, REFRESHED, 100),
@@ -232,6 +258,8 @@ BUGS: Final[tuple[tuple[str, Any, SearchSpace, int], ...]] = (
     ("seals-unverified", seals_unverified, Exploration("seal-sets", depth=6), 1),
     ("switch-by-the-leader-alone", switch_by_the_leader_alone, Exploration("lying-switch"), 1),
     ("switch-by-an-old-order", old_order, Exploration("old-order"), 1),
+    ("old-admin-key-still-counts", old_admin_key, ROTATED, 10),
+    ("admin-key-without-proof", admin_key_without_proof, ROTATED, 10),
     (
         "switch-certificate-unverified",
         switch_certificate_unverified,

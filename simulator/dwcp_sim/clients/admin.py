@@ -9,13 +9,16 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.records import EpochRecord, Member, Protocol, scope_of
+from dwcp.wire.members.admin_orders import admin_change
+from dwcp.wire.members.switch import AdminSwitch, ClientsOrder
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import World
 
 RETRY_MS: Final = 250
+STRANGER: Final = bytes(range(32))
+"""A key that nobody can sign with."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +26,13 @@ class Goal:
     """What the admin wants to change.
 
     `members` computes the new members from the current record, and `reached` tells whether a record
-    fulfils the goal. Without `protocol`, the current one stays.
+    fulfils the goal. Without `protocol`, the current one stays. `successor` is the next admin key.
     """
 
     members: Callable[[EpochRecord], tuple[Member, ...]]
     reached: Callable[[EpochRecord], bool]
     protocol: Protocol | None = None
+    successor: Signer | None = None
 
 
 class Admin:
@@ -40,6 +44,7 @@ class Admin:
         self._world = world
         self._genesis = genesis
         self._signer = signer
+        self._keys = {signer.public_key: signer}
         self._hosts = hosts
         self._goals: deque[Goal] = deque()
         self._busy = False
@@ -72,6 +77,26 @@ class Admin:
         """Order a new epoch with the same members."""
         epoch = self.newest().epoch
         self.want(Goal(lambda record: record.members, lambda record: record.epoch > epoch))
+
+    def rotate(self, successor: Signer) -> None:
+        """Order another admin key. Once it is in force, a thief uses the old one."""
+        if successor.public_key in self._keys:
+            return
+        self._keys[successor.public_key] = successor
+
+        def reached(record: EpochRecord) -> bool:
+            return record.admin == successor.public_key
+
+        self.want(Goal(lambda record: record.members, reached, successor=successor))
+
+    def misuse(self) -> str | None:
+        """What the thief or a mistyped key has achieved, or None."""
+        record = self.newest()
+        if record.admin not in self._keys:
+            return "nobody holds the admin key"
+        if record.has_client(STRANGER):
+            return "a replaced admin key has added a client"
+        return None
 
     def switch(self, protocol: Protocol) -> None:
         """Order another protocol with the same members."""
@@ -111,6 +136,13 @@ class Admin:
 
     def _pursue(self) -> None:
         record = self.newest()
+        if self._keys.get(record.admin, self._signer) is not self._signer:
+            stolen, self._signer = self._signer, self._keys[record.admin]
+            clients = (*record.clients, ClientIdentity("thief", STRANGER))
+            theft = ClientsOrder(
+                record.epoch, record.protocol, record.members, bytes(64), clients=clients
+            )
+            self._send(record, theft, stolen)
         while self._goals and self._goals[0].reached(record):
             self._goals.popleft()
         if not self._goals:
@@ -119,9 +151,19 @@ class Admin:
         goal = self._goals[0]
         protocol = goal.protocol or record.protocol
         unsigned = AdminSwitch(record.epoch, protocol, goal.members(record), bytes(64))
+        if goal.successor is not None:
+            change = admin_change(self._genesis, record, self._signer, goal.successor)
+            typo = msgspec.structs.replace(change, key=STRANGER)
+            sig = self._signer.sign(typo.signing_bytes(self._genesis.hash()))
+            typo = msgspec.structs.replace(typo, sig=sig)
+            self._send(record, msgspec.structs.replace(unsigned, admin_change=typo), self._signer)
+            unsigned = msgspec.structs.replace(unsigned, admin_change=change)
+        self._send(record, unsigned, self._signer)
+        self._world.after(RETRY_MS, self._pursue)
+
+    def _send(self, record: EpochRecord, unsigned: AdminSwitch, signer: Signer) -> None:
         signed = unsigned.signing_bytes(scope_of(self._genesis, record))
-        order = msgspec.structs.replace(unsigned, sig=self._signer.sign(signed))
+        order = msgspec.structs.replace(unsigned, sig=signer.sign(signed))
         for host in self._hosts:
             if host.up:
                 self._world.deliver(("client", host.name), 1000, host.order, order)
-        self._world.after(RETRY_MS, self._pursue)

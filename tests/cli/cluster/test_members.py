@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +16,10 @@ import psutil
 import pytest
 
 from dwcp import Client
+from dwcp.wire.members.switch import AdminSwitch, ClientsOrder
+from dwcp.wire.records import ClientIdentity
+from dwcp_operator.admin.directory import load_admin_key, load_genesis
+from dwcp_operator.admin.epochs import order_epoch
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S
 
@@ -110,6 +116,43 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Loc
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],
     )
     assert f"is not a member of epoch {epoch + 2}" in shared.refused("admin rotate-key", "nobody")
+
+
+@pytest.mark.slow
+def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Path) -> None:
+    cluster.start()
+    stolen, anchor = tmp_path / "stolen", tmp_path / "anchor.json"
+    cluster.here("admin client export", "default", str(stolen))
+    shutil.copy(cluster.root / "admin.key", stolen)
+    thief = Local(stolen)
+    anchor.write_text(thief.here("admin anchor"))
+    thief.here("backup create", "--to", str(stolen))
+    genesis, key = load_genesis(stolen).record, load_admin_key(stolen)
+
+    def add_client(order: AdminSwitch) -> AdminSwitch:
+        clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
+        return ClientsOrder(order.epoch, order.protocol, order.members, order.sig, clients=clients)
+
+    asyncio.run(order_epoch(genesis, key, 30, add_client, lambda _record: True))
+    cluster.wait("a warning", lambda: "client spy" in cluster.condition("Degraded")["message"])
+    with loaded(cluster):
+        rotated = json.loads(cluster.here("admin rotate-admin-key", "-o", "json"))
+    assert rotated["publicKey"] == load_admin_key(cluster.root).public_key.hex()
+    assert [path.name for path in cluster.root.glob("admin.*")] == ["admin.key"]
+    cluster.wait("the warning to end", lambda: cluster.status()["summary"] == "Healthy")
+    assert rotated.items() <= cluster.status()["adminKey"].items()
+    assert "spy" not in cluster.here("admin client list")
+
+    assert "not the one in force" in thief.refused("admin refresh")
+    assert "get a new anchor" in cluster.refused("verify-chain", "--anchor", str(anchor))
+    refusal = thief.refused("backup create", "--to", str(stolen), "--timeout", "1", code=4)
+    assert "not signed by this cluster's admin" in refusal
+
+    cluster.here("admin replace", "quickstart-1")  # the new member starts from the genesis
+    cluster.here("backup create", "--to", str(tmp_path))
+    anchor.write_text(cluster.here("admin anchor"))
+    cluster.here("verify-chain", "--anchor", str(anchor))
+    assert len(cluster.status()["adminKey"]["foreignChanges"]) == 1
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 
 from support.kube import product
 from support.kube.product import ROOT, Cluster, Make
-from support.pages import Page
+from support.pages import Page, until
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -68,10 +68,12 @@ def test_the_commands_of_the_kubernetes_guide_work(
             "kubectl annotate dwcpcluster demo --overwrite rotate-client",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/restart",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/rotate-keys",
+            "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/rotate-admin-key",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/remove-members",
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/hand-over",
         )
         wait_members(demo, 4, without="demo-1")
+        until(lambda: demo.status()["adminKey"]["epoch"] > 0, "a new admin key")
         page.run("kubectl annotate dwcpcluster demo dwcp.dev/paused", "kubectl patch")
         page.inline("kubectl scale")
         page.own["0123abcd..."] = demo.status()["clusterId"]

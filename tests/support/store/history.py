@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "6361fd28fd1be80717f43d0ace5dcaafc5e6409cac9b9a7ce13d84f14bcf7140"
+GOLDEN = "69c773ccf1f1f639aed199c1c67f620d85392eba1e24896f486918185eccab00"
 """The digest of the state after `scenario`."""
 
 

@@ -14,7 +14,9 @@ from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import (
+    AdminChange,
     ClientIdentity,
+    EpochRecord,
     Member,
     Parameters,
     Protocol,
@@ -65,6 +67,25 @@ def settings_order(
         bytes(64),
         clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
         parameters=parameters,
+    )
+    return _signed(chain, unsigned, admin)
+
+
+def admin_change(
+    genesis: EpochRecord, record: EpochRecord, admin: Signer, successor: Signer
+) -> AdminChange:
+    """Sign that `successor` is the admin key from the epoch after `record` on."""
+    epoch, key = record.epoch + 1, successor.public_key
+    signed = AdminChange(epoch, key, bytes(64), bytes(64)).signing_bytes(genesis.hash())
+    return AdminChange(epoch, key, admin.sign(signed), successor.sign(signed))
+
+
+def admin_key_order(chain: RecordChain, admin: Signer, successor: Signer) -> AdminSwitch:
+    """Sign an order that replaces the admin key, and changes nothing else."""
+    record = chain.current
+    change = admin_change(chain.genesis, record, admin, successor)
+    unsigned = AdminSwitch(
+        record.epoch, record.protocol, record.members, bytes(64), admin_change=change
     )
     return _signed(chain, unsigned, admin)
 

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.records import ClientIdentity, Member, Parameters, Protocol
+from dwcp.wire.records import AdminChange, ClientIdentity, Member, Parameters, Protocol
 from dwcp.wire.signing import Count, Scope, Signature
 
 MEMBERS_MAX = 1024
@@ -48,7 +48,8 @@ class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     """The admin's order: the protocol and all members of the epoch that follows `epoch`.
 
     It is signed under the record of `epoch`, so it cannot be replayed in a later one. `hold` can
-    force the protocol until it is released, release it, or leave this as it is.
+    force the protocol until it is released, release it, or leave this as it is. `admin_change`
+    replaces the admin key.
     """
 
     epoch: Count
@@ -56,6 +57,7 @@ class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     members: Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
     sig: Signature
     hold: Hold = "as-is"
+    admin_change: AdminChange | None = None
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the admin signs: every field except the signature."""

@@ -8,8 +8,10 @@ from typing import Any
 
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.resource.access import rotations
+from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
 
 ADMIN_KEY = "admin.key"
+NEXT_ADMIN_KEY = "admin.next.key"
 TOKEN = "token"  # noqa: S105 - the name of a key
 CLIENT_KEY = "client.key"
 GENESIS = "genesis.msgpack"
@@ -45,9 +47,28 @@ def key_text(seed: bytes) -> bytes:
 
 
 def admin(subject: Subject, seed: bytes) -> Object:
-    """The admin key. Kept with the volumes, because a cluster needs it to adopt them."""
+    """The admin key. Kept with the volumes, because a cluster needs it to adopt them.
+
+    The Secret is mutable, so that a rotation can replace the key in one step.
+    """
     metadata = subject.reclaimed_metadata(subject.admin_secret)
-    return _secret(metadata, {ADMIN_KEY: key_text(seed)}, immutable=True)
+    return _secret(metadata, {ADMIN_KEY: key_text(seed)}, immutable=False)
+
+
+def next_admin_patch(secret: Object, seed: bytes, requested: str) -> Object:
+    """A merge patch that adds the next admin key. It fails if the Secret has changed."""
+    metadata = {
+        "resourceVersion": secret["metadata"]["resourceVersion"],
+        "annotations": {ROTATE_ADMIN_KEY_ANNOTATION: requested},
+    }
+    encoded = base64.b64encode(key_text(seed)).decode()
+    return {"metadata": metadata, "data": {NEXT_ADMIN_KEY: encoded}}
+
+
+def promotion_patch(secret: Object) -> Object:
+    """A merge patch that replaces the admin key with the next. It fails if the Secret changed."""
+    data = {ADMIN_KEY: secret["data"][NEXT_ADMIN_KEY], NEXT_ADMIN_KEY: None}
+    return {"metadata": {"resourceVersion": secret["metadata"]["resourceVersion"]}, "data": data}
 
 
 def client_keys(subject: Subject, seeds: Mapping[str, bytes]) -> Object:

@@ -15,7 +15,7 @@ from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import Panics, Seal, seals_digest
 from dwcp.wire.members.peer import Equivocation, Fork, Header
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch
-from dwcp.wire.records import EpochRecord, Member, Protocol
+from dwcp.wire.records import AdminChange, EpochRecord, Member, Protocol
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
 from dwcp_replica.consensus.log.recover_rule import Statement
@@ -55,7 +55,7 @@ def next_record(
         parameters = msgspec.structs.replace(
             parameters, request_timeout_ms=timeout_ms or parameters.request_timeout_ms
         )
-    forced = forced_by(record, switch)
+    forced, change = forced_by(record, switch), admin_change_by(record, switch)
     barred = barred_among(record, proven, members)
     epoch, tip = record.epoch + 1, start.tip
     return successor(
@@ -73,7 +73,15 @@ def next_record(
         seals=seals_digest(seals),
         barred=barred,
         forced=forced,
+        admin=record.admin if change is None else change.key,
+        admin_change=change,
     )
+
+
+def admin_change_by(record: EpochRecord, switch: Switch | None) -> AdminChange | None:
+    """The latest change of the admin key, as of the next record."""
+    ordered = switch.admin_change if isinstance(switch, AdminSwitch) else None
+    return ordered or record.admin_change
 
 
 def forced_by(record: EpochRecord, switch: Switch | None) -> Protocol | None:

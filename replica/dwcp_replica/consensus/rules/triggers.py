@@ -67,7 +67,23 @@ def _order_fault(membership: Membership, order: AdminSwitch) -> str | None:
         fault = clients_fault(order)
     if fault is None and isinstance(order, SettingsOrder):
         fault = settings_fault(record, order)
-    return fault
+    return fault or admin_change_fault(membership, order)
+
+
+def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None:
+    """Check the order's new admin key, if it has one. Returns None if it is valid."""
+    record, change = membership.record, order.admin_change
+    if change is None:
+        return None
+    clients = order.clients if isinstance(order, ClientsOrder) else record.clients
+    # A member or a client with the admin key could replace all the others.
+    used = {record.admin, *(m.identity for m in order.members), *(c.key for c in clients)}
+    is_valid_change = (
+        change.epoch == record.epoch + 1
+        and change.key not in used
+        and change.is_signed(membership.scope.genesis, record.admin, membership.verifier)
+    )
+    return None if is_valid_change else "switch-admin"
 
 
 def settings_fault(record: EpochRecord, order: SettingsOrder) -> str | None:

@@ -71,7 +71,7 @@ def test_secrets_are_read_back_and_only_those_with_just_keys_are_immutable() -> 
     files = {"client.key": secrets.key_text(b"k" * 32), "genesis.msgpack": b"genesis"}
     secret = secrets.client(subject(), "default", files)
     assert secret["immutable"] is False, "later epochs are added to it"
-    assert secrets.admin(subject(), b"k" * 32)["immutable"] is True
+    assert secrets.admin(subject(), b"k" * 32)["immutable"] is False, "a rotation changes it"
     assert secrets.data_of(secret) == {
         "client.key": b"6b" * 32 + b"\n",
         "genesis.msgpack": b"genesis",

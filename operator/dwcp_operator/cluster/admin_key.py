@@ -1,0 +1,164 @@
+"""Rotates the admin key, and reports when somebody else uses it (docs/how-to/members.md).
+
+    next key stored --> ordered --> an epoch record names it --> it overwrites the old key
+
+Each round continues from what is stored, so the operator may be killed at any step. A stored next
+key is never discarded, because the members may still carry out its order.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.members.admin_orders import admin_key_order
+from dwcp.wire.members.switch import CLIENTS_MAX
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member
+from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.cluster.probe import post_to_all
+from dwcp_operator.cluster_state import AdminKeys
+from dwcp_operator.errors import StoreError
+from dwcp_operator.platform import Platform
+from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange, MembershipStatus
+from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.warnings import Concern
+
+FOREIGN_CHANGES_MAX: Final = 8
+HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"
+
+
+class AdminKey:
+    """The admin key of one cluster."""
+
+    def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
+        self._platform = platform
+        self._genesis = genesis
+        self._observer = observer
+        self._own: deque[bytes | ClientIdentity | str] = deque(maxlen=4 * CLIENTS_MAX)
+        """Our recent admin keys, clients and joining members. An order can outlast its cause."""
+
+    def pending(self) -> tuple[str, ...]:
+        """A phrase for the status while a rotation is wanted and possible."""
+        chain, keys = self._chain(), self._stored()
+        if chain is None or keys is None or keys.find(chain.current.admin) is None:
+            return ()
+        return ("a new admin key",) if keys.successor or self._is_requested(keys) else ()
+
+    async def round(self, *, votes: bool) -> None:
+        """Take the next step of a rotation. `votes` is true with a quorum. Raises ActionError."""
+        chain, platform = self._chain(), self._platform
+        if chain is None or not (self.pending() or self._is_requested(self._stored())):
+            return
+        admin, keys = self._genesis.admin_key(), platform.admin_keys()
+        if admin.public_key != keys.key.public_key:
+            await platform.promote_admin_key()
+            note = f"the new admin key counts since epoch {chain.current.admin_epoch}"
+            await platform.report(EventReason.ADMIN_KEY_CHANGED, f"{note}; the old one is erased")
+        elif votes:
+            if keys.successor is None:
+                await platform.create_next_admin_key()
+            # Only a key that was read back is ordered. If it were lost, so would the cluster be.
+            if (successor := platform.admin_keys().successor) is not None:
+                order = msgspec.msgpack.encode(admin_key_order(chain, admin, successor))
+                await post_to_all(self._observer.probes(), "/dwcp/v1/orders", order)
+
+    def status(self, now: str) -> AdminKeyStatus | None:
+        """The key in force, and the changes that the operator did not order."""
+        before, chain, keys = self._platform.state.status, self._chain(), self._stored()
+        known = None if before is None else before.admin_key
+        if chain is None:
+            return known
+        members = None if before is None else before.membership
+        self._remember_own(keys, () if members is None else members.joining)
+        record, foreign = chain.current, [] if known is None else [*known.foreign_changes]
+        if members is not None:
+            recent = [one for one in chain.records if one.epoch >= members.epoch]
+            for old, new in pairwise(recent):
+                if what := ", ".join(self._foreign(old, new, members, has_keys=keys is not None)):
+                    foreign.append(ForeignChange(epoch=new.epoch, what=what[:300]))
+        is_known = known is not None and known.epoch == record.admin_epoch
+        return AdminKeyStatus(
+            public_key=record.admin.hex(),
+            epoch=record.admin_epoch,
+            since=known.since if known is not None and is_known else now,
+            held=keys is not None and keys.find(record.admin) is not None,
+            foreign_changes=tuple(foreign[-FOREIGN_CHANGES_MAX:]),
+        )
+
+    def _foreign(
+        self, old: EpochRecord, new: EpochRecord, members: MembershipStatus, *, has_keys: bool
+    ) -> Iterator[str]:
+        """What a record brings that the operator has not asked for, one phrase each."""
+        if has_keys and new.admin != old.admin and new.admin not in self._own:
+            yield "another admin key"
+        for client in new.clients:
+            if client not in old.clients and client not in self._own:
+                yield f"client {client.name}"
+        for member in new.members:
+            is_joining = old.member_named(member.name) is None and member.name in self._own
+            if not (member in old.members or is_joining or _is_rekeyed(member, old, members)):
+                yield f"member {member.name}"
+
+    def _remember_own(self, keys: AdminKeys | None, joining: tuple[str, ...]) -> None:
+        signers = () if keys is None else (keys.key, keys.successor)
+        own: set[bytes | ClientIdentity | str] = {*joining}
+        own |= {signer.public_key for signer in signers if signer is not None}
+        with suppress(StoreError):  # reported by the step that needs them
+            clients = self._platform.client_keys().items()
+            own |= {ClientIdentity(name, key.signer.public_key) for name, key in clients}
+        self._own.extend(own.difference(self._own))
+
+    def _is_requested(self, keys: AdminKeys | None) -> bool:
+        asked = self._platform.state.cluster.admin_key_rotation
+        return bool(asked) and (keys is None or asked != keys.requested)
+
+    def _stored(self) -> AdminKeys | None:
+        """None if the key is missing or damaged. It may be kept offline on purpose."""
+        try:
+            return self._platform.admin_keys()
+        except StoreError:
+            return None
+
+    def _chain(self) -> RecordChain | None:
+        """The epoch records, unless the members have yet to show the newest."""
+        known = self._genesis.membership()
+        is_current = self._genesis.published and known is not None and known.is_current
+        return self._genesis.chain if is_current else None
+
+    def concerns(self, status: AdminKeyStatus | None) -> Iterator[Concern]:
+        """What the user must do about the key."""
+        if status is None:
+            return
+        if not status.held and self._stored() is not None:
+            yield Concern(
+                EventReason.ADMIN_KEY_LOST,
+                "Admin key lost",
+                f"the admin key in force since epoch {status.epoch} is not the stored one, so the "
+                "operator cannot change members or clients. If you have that key, put it back. "
+                f"Otherwise somebody else controls the cluster: see {HOW_TO}",
+            )
+        elif changes := [one for one in status.foreign_changes if one.epoch > status.epoch]:
+            listed = "; ".join(f"{one.what} in epoch {one.epoch}" for one in changes)
+            yield Concern(
+                EventReason.ADMIN_KEY_MISUSED,
+                "Admin key misused",
+                f"somebody other than the operator has used the admin key: {listed}. "
+                f"Rotate the key now: see {HOW_TO}",
+            )
+
+
+def _is_rekeyed(member: Member, old: EpochRecord, members: MembershipStatus) -> bool:
+    """True if the operator was asked to give this member a new key, and nothing else changed."""
+    number = old.member_named(member.name)
+    if number is None:
+        return False
+    rekeyed = msgspec.structs.replace(old.members[number], identity=member.identity)
+    asked = members.keys
+    return member == rekeyed and asked is not None and asked.member in (None, member.name)

@@ -1,0 +1,159 @@
+"""Rotating the admin key, checked through its Secret. Members don't respond here."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import aiohttp
+import msgspec
+import pytest
+
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.members.admin_orders import admin_change
+from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
+from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.cluster.probe import ProbeError
+from dwcp_operator.errors import StoreError
+from dwcp_operator.kube.api import KubeApi
+from dwcp_operator.kube.objects import secrets
+from dwcp_operator.resource.cluster import (
+    ROTATE_ADMIN_KEY_ANNOTATION,
+    ClusterStatus,
+    MembershipStatus,
+)
+from support.kube.apiserver import ApiServer, serving
+from support.kube.genesis_setup import platform_of, published, refreshed
+from support.kube.subjects import UID
+
+replace = msgspec.structs.replace
+
+
+class Stage:
+    """A cluster whose operator is killed after each step."""
+
+    def __init__(
+        self, server: ApiServer, api: KubeApi, http: aiohttp.ClientSession, genesis: Genesis
+    ) -> None:
+        assert genesis.chain is not None
+        self.server, self._api, self._http, self.chain = server, api, http, genesis.chain
+
+    async def operator(self) -> AdminKey:
+        self.platform = platform_of(self._api)
+        genesis = await refreshed(self.platform)
+        genesis.chain = self.chain
+        return AdminKey(self.platform, genesis, Observer(self.platform, genesis, self._http))
+
+    def ask(self, value: str) -> None:
+        cluster = self.server.objects["dwcpclusters", "shop", "demo"]
+        cluster["metadata"]["annotations"] = {ROTATE_ADMIN_KEY_ANNOTATION: value}
+
+    def stored(self) -> dict[str, Ed25519Signer]:
+        data = secrets.data_of(self.server.objects["secrets", "shop", f"demo-{UID[:8]}-admin"])
+        return {name: Ed25519Signer(bytes.fromhex(text.decode())) for name, text in data.items()}
+
+    @property
+    def record(self) -> EpochRecord:
+        return self.chain.current
+
+    def begin_epoch(self, **changes: Any) -> None:
+        following = replace(self.record, epoch=self.record.epoch + 1, **changes)
+        self.chain.add(CertifiedRecord(following, 0, ()))
+
+    def hand_over(self, successor: Ed25519Signer) -> None:
+        change = admin_change(self.chain.genesis, self.record, successor, successor)
+        self.begin_epoch(admin=successor.public_key, admin_change=change)
+
+    async def order(self) -> None:
+        with pytest.raises(ProbeError, match="no member accepts the order"):
+            await (await self.operator()).round(votes=True)
+
+    async def concerns(self, joining: tuple[str, ...] = ()) -> dict[str, str]:
+        """Write the status, and return what it warns of."""
+        admin = await self.operator()
+        self.status = admin.status(f"2030-01-01T00:00:{self.record.epoch:02}Z")
+        names = tuple(member.name for member in self.record.members)
+        members = MembershipStatus(
+            epoch=self.record.epoch, record="0" * 64, names=names, used=names, joining=joining
+        )
+        written = ClusterStatus(admin_key=self.status, membership=members)
+        assert await self.platform.write_status(written)
+        return {str(one.reason): one.message for one in admin.concerns(self.status)}
+
+
+@asynccontextmanager
+async def staged() -> AsyncIterator[Stage]:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        stage = Stage(server, api, http, (await published(server, api))[0])
+        assert await stage.concerns() == {}
+        yield stage
+
+
+async def test_a_rotation_survives_a_restart_of_the_operator_after_each_step() -> None:
+    async with staged() as stage:
+        old = stage.stored()["admin.key"].seed
+        stage.ask("1")
+        await (await stage.operator()).round(votes=False)
+        assert stage.stored().keys() == {"admin.key"}
+        await stage.order()
+        new = stage.stored()["admin.next.key"]
+        stage.ask("2")  # the members may still carry out the first order
+        await stage.order()
+        assert [key.seed for key in stage.stored().values()] == [old, new.seed]
+
+        stage.hand_over(new)
+        assert await stage.concerns() == {}
+        await (await stage.operator()).round(votes=False)
+        assert {name: key.seed for name, key in stage.stored().items()} == {"admin.key": new.seed}
+
+        await stage.order()
+        stage.hand_over(stage.stored()["admin.next.key"])
+        await (await stage.operator()).round(votes=True)
+        assert (await stage.operator()).pending() == ()
+        assert await stage.concerns() == {}
+        stage.begin_epoch()
+        await stage.concerns()
+        assert stage.status is not None
+        assert (stage.status.epoch, stage.status.since) == (2, "2030-01-01T00:00:02Z")
+        assert stage.status.public_key == stage.stored()["admin.key"].public_key.hex()
+
+
+async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() -> None:
+    async with staged() as stage:
+        first, *others = stage.record.members
+        await stage.concerns(joining=("demo-4",))
+        stage.begin_epoch(members=(replace(first, name="demo-4"), *others))
+        assert await stage.concerns() == {}
+
+        clients = stage.record.clients
+        stage.begin_epoch(clients=(*clients, ClientIdentity("spy", bytes(32))))
+        stage.begin_epoch(clients=clients, members=(replace(first, name="demo-9"), *others))
+        for _ in range(2):
+            warning = (await stage.concerns())["AdminKeyMisused"]
+            assert "client spy in epoch 2; member demo-9 in epoch 3" in warning
+        for number in range(FOREIGN_CHANGES_MAX):
+            stage.begin_epoch(clients=(*clients, ClientIdentity(f"spy-{number}", bytes(32))))
+
+        stage.ask("1")
+        await stage.order()
+        stage.hand_over(stage.stored()["admin.next.key"])
+        assert await stage.concerns() == {}
+        assert stage.status is not None
+        assert len(stage.status.foreign_changes) == FOREIGN_CHANGES_MAX
+
+
+async def test_the_status_says_so_if_a_thief_rotates_first() -> None:
+    async with staged() as stage:
+        stage.ask("1")
+        await stage.order()
+        stage.hand_over(Ed25519Signer.generate())
+        assert (await stage.concerns()).keys() == {"AdminKeyLost"}
+        assert (await stage.operator()).pending() == ()
+        stage.ask("2")
+        with pytest.raises(StoreError, match="not the one in force"):
+            await (await stage.operator()).round(votes=True)
+        assert stage.stored().keys() == {"admin.key", "admin.next.key"}, "nothing is erased"

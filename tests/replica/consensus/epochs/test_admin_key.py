@@ -1,0 +1,107 @@
+"""The admin key is replaced at an epoch boundary. Afterwards the old key has no effect."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from dwcp.wire.chain import VoteSig
+from dwcp.wire.epoch_chain import RecordChain, sign_anchor, successor
+from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
+from dwcp.wire.members.admin_orders import admin_change, admin_key_order, order
+from dwcp.wire.members.rekey import request_fault, request_key
+from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.records import EpochRecord, Protocol, scope_of
+from dwcp.wire.signing import digest
+from dwcp_replica.consensus.effects import Order
+from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_sim.world.crypto import HashSigner
+from support.consensus.conversation import Conversation
+
+replace = msgspec.structs.replace
+NEW, THIEF = HashSigner(digest("the next admin")), HashSigner(digest("a thief"))
+
+
+def started(protocol: Protocol = "pbft") -> Conversation:
+    talk = Conversation(protocol=protocol)
+    talk.verifier.know(NEW)
+    talk.verifier.know(THIEF)
+    talk.wait(1000)
+    return talk
+
+
+def chain_of(talk: Conversation) -> RecordChain:
+    chain = RecordChain(talk.genesis, talk.verifier)
+    assert chain.extend(talk.replicas[0].certified) is None
+    return chain
+
+
+def give(talk: Conversation, given: AdminSwitch) -> None:
+    talk._act(0, Order(given))
+    talk.wait(1500)
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> None:
+    talk = started(protocol)
+    old, first, members = talk.admin, chain_of(talk), talk.genesis.members
+    prepared = [order(first, members, old), admin_key_order(first, old, THIEF)]
+    old_anchor = sign_anchor(talk.genesis, talk.genesis, old)
+    assert first.anchor_fault(old_anchor) is None
+    give(talk, admin_key_order(first, old, NEW))
+    chain = chain_of(talk)
+    assert (chain.current.admin, chain.current.admin_epoch) == (NEW.public_key, 1)
+
+    for stolen in (*prepared, order(chain, members, old), admin_key_order(chain, old, THIEF)):
+        give(talk, stolen)
+    assert {replica.status().record.epoch for replica in talk.replicas} == {1}
+    scope = scope_of(talk.genesis, chain.current)
+    request = request_key(chain.current, scope, members[0].name, old)
+    assert request_fault(chain.current, scope, request, talk.verifier) == "key-signature"
+    for anchor in (old_anchor, sign_anchor(talk.genesis, chain.current, old)):
+        assert "replaced in epoch 1" in (chain.anchor_fault(anchor) or "")
+
+    give(talk, order(chain, members, NEW))
+    chain = chain_of(talk)
+    assert (chain.current.epoch, chain.current.admin_epoch) == (2, 1)
+    assert chain.anchor_fault(sign_anchor(talk.genesis, chain.current, NEW)) is None
+
+
+def test_a_new_admin_key_must_be_unused_and_signed_by_both_keys() -> None:
+    talk = started()
+    genesis, chain = talk.genesis, chain_of(talk)
+    scope = scope_of(genesis, genesis)
+    good = admin_change(genesis, genesis, talk.admin, NEW)
+    changes = [
+        replace(good, proof=good.sig),
+        replace(good, sig=good.proof),
+        admin_change(genesis, replace(genesis, epoch=1), talk.admin, NEW),
+        admin_change(replace(genesis, cluster="other"), genesis, talk.admin, NEW),
+        *(
+            admin_change(genesis, genesis, talk.admin, used)
+            for used in (talk.admin, talk.client, talk.signers[0])
+        ),
+    ]
+    for change in (good, *changes):
+        unsigned = replace(order(chain, genesis.members, talk.admin), admin_change=change)
+        signed = replace(unsigned, sig=talk.admin.sign(unsigned.signing_bytes(scope)))
+        fault = switch_fault(Membership(genesis, scope, talk.verifier), signed)
+        assert fault == (None if change is good else "switch-admin")
+
+
+def test_a_quorum_of_stolen_member_keys_cannot_appoint_an_admin() -> None:
+    talk = started()
+    genesis = talk.genesis
+    give(talk, admin_key_order(chain_of(talk), talk.admin, NEW))
+    genuine = talk.replicas[0].certified[0].record
+
+    def fault_of(record: EpochRecord) -> str | None:
+        signed = slot_signing_bytes(scope_of(genesis, genesis), "slot-commit", 0, 0, record.hash())
+        votes = tuple(VoteSig(m, talk.signers[m].sign(signed)) for m in range(3))
+        return RecordChain(genesis, talk.verifier).extend([CertifiedRecord(record, 0, votes)])
+
+    assert fault_of(genuine) is None
+    for change in (None, genuine.admin_change, admin_change(genesis, genesis, THIEF, THIEF)):
+        forged = successor(genesis, admin=THIEF.public_key, admin_change=change)
+        assert "changes the admin key" in (fault_of(forged) or "")
