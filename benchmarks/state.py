@@ -15,13 +15,14 @@ import time
 from pathlib import Path
 
 from dwcp.wire.operations import PutRequest
+from dwcp.wire.records import Parameters
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 
 ENTRY_PUTS = 64
 INTERVAL = 100
 CLIENT = bytes(32)
-LIMITS = KeyLimits(quota_bytes=64 * 1024**3)
+PARAMETERS = Parameters(quota_bytes=64 * 1024**3)
 
 
 def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.Random) -> float:
@@ -43,14 +44,15 @@ def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.R
 
 def measure(directory: Path, count: int, puts: int) -> None:
     records = LmdbRecords(directory)
-    keys = KeyStore(records, LIMITS)
+    keys = KeyStore(records)
+    keys.set_parameters(PARAMETERS)
     dice = random.Random(count)
     filled_s = run(keys, records, dice.sample(range(count), count), dice)
     taken_s = run(keys, records, [dice.randrange(count) for _ in range(puts)], dice)
     records.close(sync=False)
     began_s = time.perf_counter()
     again = LmdbRecords(directory)
-    KeyStore(again, LIMITS)
+    KeyStore(again)
     root = again.digest().hex()[:12]
     opened_s = time.perf_counter() - began_s
     again.close(sync=False)

@@ -172,9 +172,10 @@ spec:
                 default: {}
                 properties:
                   size:
-                    description: Size of each member's volume. You can increase it if the StorageClass
-                      allows that. If the increase is refused, you can set the old size again. Local clusters
-                      ignore it.
+                    description: Size of each member's volume, which determines the default quota. You
+                      can increase it if the StorageClass allows that. If the increase is refused, you
+                      can set the old size again. For local clusters, it is the disk space that each member
+                      may use.
                     type: string
                     default: 1Gi
                     pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
@@ -195,6 +196,29 @@ spec:
                     enum:
                     - Retain
                     - Delete
+              quota:
+                description: 'Limit of the store''s size, with its history: at most 8Gi. Absent: the largest
+                  that fits the volume, which is a quarter of spec.storage.size without spec.logRetention.
+                  A higher quota applies once the volumes have grown.'
+                type: string
+                pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
+                maxLength: 8
+              compaction:
+                description: 'How much history the store keeps. Absent: one hour. Whatever you set, the
+                  store compacts earlier if it needs the space.'
+                type: object
+                properties:
+                  age:
+                    description: Keep the history for this long, such as 30m or 24h. 0s turns the schedule
+                      off, for an application that compacts by itself.
+                    type: string
+                    pattern: ^[0-9]{1,6}[smh]$
+                    maxLength: 7
+                  revisions:
+                    description: Keep this many revisions, however old they are.
+                    type: integer
+                    maximum: 1000000000000
+                    minimum: 1
               image:
                 description: 'Container image of the members (default: the operator''s own image). Kubernetes
                   only.'
@@ -917,6 +941,25 @@ spec:
               message: 'spec.replaceAfter is out of range: use 30s or more, or 0s for never'
               fieldPath: .replaceAfter
               reason: FieldValueInvalid
+            - rule: '(int(quantity(self.storage.size).asApproximateFloat()) - (has(self.logRetention)
+                ? int(quantity(self.logRetention).asApproximateFloat()) : 0)) >= 134217728'
+              message: 'spec.storage.size is too small: use at least 128Mi, plus spec.logRetention'
+              fieldPath: .storage.size
+              reason: FieldValueInvalid
+            - rule: '!has(self.quota) || int(quantity(self.quota).asApproximateFloat()) <= 8589934592'
+              message: 'spec.quota is too large: use at most 8Gi'
+              fieldPath: .quota
+              reason: FieldValueInvalid
+            - rule: '!has(self.quota) || int(quantity(self.quota).asApproximateFloat()) <= (int(quantity(self.storage.size).asApproximateFloat())
+                - (has(self.logRetention) ? int(quantity(self.logRetention).asApproximateFloat()) : 0))
+                / 4194304 * 1048576'
+              message: 'spec.quota does not fit the volume: spec.storage.size must be 4 times as large,
+                plus spec.logRetention. Raise the size, or lower the quota'
+              fieldPath: .quota
+              reason: FieldValueInvalid
+            - rule: '!has(self.compaction) || !has(self.compaction.age) || !has(self.compaction.revisions)'
+              message: 'spec.compaction has both age and revisions: remove one'
+              reason: FieldValueInvalid
             - rule: '!has(self.bootstrap) || !has(self.bootstrap.adopt) || (self.trust == ''Crash'' ?
                 size(self.bootstrap.adopt.volumes) in [1, 3, 5] : size(self.bootstrap.adopt.volumes) >
                 3 && size(self.bootstrap.adopt.volumes) % 3 == 1)'
@@ -1127,6 +1170,28 @@ spec:
                   cannot be smaller.
                 type: string
                 maxLength: 32
+              store:
+                description: The size of the store, and its quota.
+                type: object
+                required:
+                - sizeBytes
+                - dataBytes
+                - quotaBytes
+                - full
+                properties:
+                  sizeBytes:
+                    description: The size of data and history. Compaction keeps it below the quota.
+                    type: integer
+                  dataBytes:
+                    description: The size without the history. The store is full when this reaches 15/16
+                      of the quota.
+                    type: integer
+                  quotaBytes:
+                    description: The quota that applies now.
+                    type: integer
+                  full:
+                    description: Whether the alarm NOSPACE is raised.
+                    type: boolean
               upgrade:
                 description: The state of the last update.
                 type: object
@@ -1541,7 +1606,7 @@ spec:
                 - name
               conditions:
                 description: Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled,
-                  ZonesSpread.
+                  ZonesSpread, StoreFull.
                 type: array
                 default: []
                 items:
@@ -1566,6 +1631,7 @@ spec:
                       - ByzantineFault
                       - ModeSettled
                       - ZonesSpread
+                      - StoreFull
                     status:
                       description: Whether the condition is true.
                       type: string

@@ -42,9 +42,6 @@ def test_the_commands_work(tmp_path: Path) -> None:
     try:
         run(["dwcp", "up", "--detach"])
         run(["dwcp", "put", "greeting", "hello"])
-        run(["python", "-c", block("python").replace("10_000", "0")])
-        old = ["dwcp", "watch", "greeting", "--rev", "1", "--count", "1"]
-        assert b"compacted" in run(old, check=False, capture_output=True).stderr
         pages.run(PAGE, tmp_path, environment)
     finally:
         run(["dwcp", "down"])

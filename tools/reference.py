@@ -37,7 +37,9 @@ ADVICE: Final = {
         "[leases](../concepts/store.md#leases) of others are refused, too."
     ),
     failures.LEASE_NOT_FOUND: "The lease may have expired. Grant a new one.",
-    failures.NO_SPACE: "Delete keys that you don't need, and compact the history.",
+    failures.NO_SPACE: (
+        "Delete keys that you don't need, or [raise the quota](../how-to/alerts.md#dwcpstorefull)."
+    ),
     failures.LEASE_EXISTS: "Use another ID, or 0 to let the cluster choose.",
     failures.COMPACTED: "Read the current keys, and continue from that revision.",
     failures.FUTURE_REVISION: "Use a revision that this cluster has returned.",
@@ -50,6 +52,7 @@ ADVICE: Final = {
     failures.INTERNAL: "Don't repeat it. See the [alert](../how-to/alerts.md#dwcpinternalerror).",
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
+    failures.ACCESS_TOO_LARGE: "Use fewer and wider grants.",
     failures.ACCOUNTS_CHANGED: "Try again.",
 }
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from dwcp.wire.members.admin_orders import agreed_index
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import EvidenceSummary, StatusView
+from dwcp.wire.status import EvidenceSummary, StatusView, StoreView, agreed_store
 
 State = Literal["voting", "not-voting", "down"]
 """A member votes, answers without voting, or doesn't answer."""
@@ -83,6 +83,7 @@ class Agreed(Struct, frozen=True, rename="camel"):
     commit_ms: float | None = None
     rtt_us: int | None = None
     convicted: tuple[EvidenceSummary, ...] = ()
+    store: StoreView | None = None
 
 
 class Overview(Struct, frozen=True, rename="camel", kw_only=True):
@@ -151,6 +152,7 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
         commit_ms=None if leads is None or leads.modes is None else leads.modes.commit_ms,
         rtt_us=(rtts[len(rtts) // 2] or None) if rtts else None,
         convicted=tuple(sorted((e for e, c in shown.items() if c >= needed), key=_sort_key)),
+        store=agreed_store((r.store for r in reports), needed),
     )
 
 

@@ -412,6 +412,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         for what in ("illness", "suspicion"):
             if member.get(what):
                 click.echo(f"{member['name']}: {what}: {cell_text(member[what])}")
+    if store := tree.get("store"):
+        click.echo(_describe_store(store) + "\n")
     if switch := tree.get("lastSwitch"):
         click.echo(_describe_switch(switch) + "\n")
     if (key := tree.get("adminKey")) and key["epoch"]:
@@ -421,6 +423,14 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]
     click.echo(table(None, rows), nl=bool(rows))
+
+
+def _describe_store(store: Mapping[str, Any]) -> str:
+    size, data, quota = (store[f"{name}Bytes"] / 1024**2 for name in ("size", "data", "quota"))
+    return (
+        f"store: {data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
+        f"{max(0, size - data):.1f} MiB of history"
+    )
 
 
 def _describe_switch(last: Mapping[str, Any]) -> str:

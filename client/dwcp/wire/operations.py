@@ -378,7 +378,7 @@ class LeaseLeasesResponse(Struct, frozen=True, array_like=True, tag="lease_lease
 
 
 class StatusResponse(Struct, frozen=True, array_like=True, tag="status"):
-    """The size of the store in logical bytes: keys, values, and 64 bytes for each version kept."""
+    """The store's status. `db_size` is the size in bytes that counts towards the quota."""
 
     db_size: int
     quota_bytes: int

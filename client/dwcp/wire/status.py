@@ -6,12 +6,14 @@ replica without a genesis knows only a few of them.
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Iterable
+from typing import Annotated, Literal
 
-from msgspec import Struct
+from msgspec import Meta, Struct, structs
 
 from dwcp.wire.envelope import WallTime
 from dwcp.wire.records import Mode, Protocol
+from dwcp.wire.signing import Count
 
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
 """Why a member is suspected: it is proven to have lied, was never seen, has been silent for
@@ -112,6 +114,32 @@ class ModesView(Struct, frozen=True, rename="camel"):
     commit_ms: float | None = None
 
 
+class StoreView(Struct, frozen=True, rename="camel"):
+    """The size of the replicated state, and its quota.
+
+    - `size_bytes`: data and history
+    - `data_bytes`: the size without the history, which no compaction can reduce
+    - `full`: the alarm NOSPACE is raised, so puts fail
+    """
+
+    size_bytes: Count
+    data_bytes: Count
+    quota_bytes: Annotated[int, Meta(ge=1, le=2**62)]
+    full: bool
+    compact_revision: Count
+
+
+def agreed_store(reported: Iterable[StoreView | None], needed: int) -> StoreView | None:
+    """The `needed`-th highest value of each field, or None if there are fewer reports.
+
+    With `needed` = f+1, liars cannot make a store look fuller than an honest member finds it.
+    """
+    rows = [structs.astuple(store) for store in reported if store is not None]
+    if len(rows) < needed:
+        return None
+    return StoreView(*(sorted(column)[-needed] for column in zip(*rows, strict=True)))
+
+
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     """A replica's status. Fields that need a genesis are null until there is one.
 
@@ -163,6 +191,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     state_transfer: int | None = None
     state_transfer_left: int = 0
     revision: int = 0
+    store: StoreView | None = None
     pending_requests: int = 0
     ready: bool = False
     healthy: bool = False

@@ -114,7 +114,7 @@ class Clients:
         """
         chain, spec = self._chain, self._platform.state.cluster.spec
         held, present = clients_of(chain.current), chain.current.parameters
-        parameters, wanted = parameters_of(spec, present), self._keys()
+        parameters, wanted = parameters_of(spec, present, self._observer.replicas()), self._keys()
         others = list(parameter_changes(present, parameters))
         if wanted == held and not others:
             await self._remove_former()

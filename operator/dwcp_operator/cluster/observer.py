@@ -80,6 +80,10 @@ class Observer:
         """The probes of all members, by name."""
         return {name: self.probe(name) for name in self._members}
 
+    def replicas(self) -> list[MemberObserved]:
+        """The members and those that are to join, as the platform sees them. Asks none of them."""
+        return list(map(self._platform.member, (*self._members, *self._platform.state.joining)))
+
     @property
     def _members(self) -> tuple[str, ...]:
         known = self._genesis.membership()

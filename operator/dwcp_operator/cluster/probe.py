@@ -315,6 +315,7 @@ def _report(status: StatusView, now: str) -> Report | None:
             if peer.suspicion is not None
         },
         switch=_switch(status),
+        store=status.store,
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
     )
 

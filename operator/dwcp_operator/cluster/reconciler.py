@@ -209,7 +209,7 @@ class Reconciler:
         known, record = self._genesis.membership(), None if chain is None else chain.current
         members = None if known is None else known.members
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
-        wanted = with_settings(asked, record, cluster.spec)
+        wanted = with_settings(asked, record, cluster.spec, self._observer.replicas())
         pending = (*self._executor.clients.pending(), *self._admin_key.pending())
         return replace(wanted, settings=(*wanted.settings, *pending))
 
@@ -355,7 +355,9 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
         "illness": None,
     }
     members = tuple(member.model_copy(update=quiet) for member in status.members)
-    return status.model_copy(update={"members": members, "mode_reason": ""})
+    sizes = {"size_bytes": 0, "data_bytes": 0}
+    store = None if status.store is None else status.store.model_copy(update=sizes)
+    return status.model_copy(update={"members": members, "mode_reason": "", "store": store})
 
 
 def _progress(status: ClusterStatus) -> tuple[object, ...]:

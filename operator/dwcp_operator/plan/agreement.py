@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
+from dwcp.wire.status import StoreView, agreed_store
 from dwcp_operator.plan.observation import Membership, Observed, Report, SwitchSeen
 from dwcp_operator.plan.quorum import faulty_max, quorum
 
@@ -35,6 +36,7 @@ class Agreement:
     suspected: Mapping[str, str]
     switch: SwitchSeen | None
     round_trip_us: int | None = None
+    store: StoreView | None = None
 
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
@@ -81,6 +83,7 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
             default=None,
         ),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n)),
+        store=agreed_store((r.store for r in reports.values()), enough),
     )
 
 

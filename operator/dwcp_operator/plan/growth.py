@@ -13,6 +13,11 @@ from dwcp_operator.plan.observation import Desired, MemberObserved, Volume
 from dwcp_operator.plan.steps import GrowVolume, Step, WaitFor, WaitReason
 
 
+def has_grown(member: MemberObserved, volume_bytes: int) -> bool:
+    """False if the member's volume is known to be smaller than this."""
+    return member.volume_bytes == 0 or (member.volume_bytes >= volume_bytes and not member.growing)
+
+
 def grow(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
     """Ask for larger volumes, and wait for those that still grow."""
     present = [m for m in members if m.volume is Volume.PRESENT and m.volume_bytes > 0]

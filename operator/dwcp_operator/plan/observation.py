@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from dwcp.wire.status import StoreView
+
 
 class Volume(StrEnum):
     """The observed state of a member's volume."""
@@ -164,6 +166,7 @@ class Report:
     suspects: Mapping[str, str] = field(default_factory=dict)
     switch: SwitchSeen | None = None
     round_trip_us: int | None = None
+    store: StoreView | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,24 +6,38 @@ admin key, and begins a new epoch.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 import msgspec
 
 from dwcp.wire.records import EpochRecord, Parameters, Protocol
-from dwcp_operator.plan.observation import Desired, ModeRule
+from dwcp_operator.plan.growth import has_grown
+from dwcp_operator.plan.observation import Desired, MemberObserved, ModeRule
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_operator.resource.store import Compaction
 
 
-def parameters_of(spec: ClusterSpec, present: Parameters | None = None) -> Parameters:
-    """The next epoch's parameters; those that can never change are taken from `present`."""
+def parameters_of(
+    spec: ClusterSpec, present: Parameters | None = None, members: Iterable[MemberObserved] = ()
+) -> Parameters:
+    """The next epoch's parameters; those that can never change are taken from `present`.
+
+    The quota does not rise while one of `members` has a smaller volume than the spec asks for.
+    """
+    quota_bytes, compaction = spec.quota_bytes, spec.compaction or Compaction()
+    volume_bytes = rules.size_bytes(spec.storage.size) or 0
+    if present is not None and not all(has_grown(member, volume_bytes) for member in members):
+        quota_bytes = min(quota_bytes, present.quota_bytes)
     return msgspec.structs.replace(
         present or Parameters(fast_reads=spec.fast_reads),
         checkpoint_interval=spec.checkpoint_interval,
         request_timeout_ms=spec.request_timeout_ms,
         modes=spec.modes.policy(rules.first_mode(spec.mode, spec.trust)),
+        quota_bytes=quota_bytes,
+        keep_ms=compaction.keep_ms,
+        keep_revisions=compaction.revisions or 0,
     )
 
 
@@ -57,6 +71,14 @@ def parameter_changes(before: Parameters, after: Parameters) -> Iterator[str]:
         yield f"request timeout {after.request_timeout_ms} ms"
     if before.checkpoint_interval != after.checkpoint_interval:
         yield f"a checkpoint every {after.checkpoint_interval} entries"
+    if before.quota_bytes != after.quota_bytes:
+        yield f"a quota of {after.quota_bytes / 1024**2:.0f} MiB"
+    if (before.keep_ms, before.keep_revisions) != (after.keep_ms, after.keep_revisions):
+        if after.keep_revisions:
+            yield f"a history of {after.keep_revisions} revisions"
+        else:
+            seconds = after.keep_ms // 1000
+            yield f"a history of {seconds} s" if seconds else "no scheduled compaction"
     old, new = before.modes, after.modes
     if (old.detect, old.first) != (new.detect, new.first):
         yield f"mode {'Auto' if new.detect else new.first}"
@@ -64,10 +86,15 @@ def parameter_changes(before: Parameters, after: Parameters) -> Iterator[str]:
         yield "other thresholds for mode Auto"
 
 
-def with_settings(desired: Desired, record: EpochRecord | None, spec: ClusterSpec) -> Desired:
+def with_settings(
+    desired: Desired,
+    record: EpochRecord | None,
+    spec: ClusterSpec,
+    members: Iterable[MemberObserved] = (),
+) -> Desired:
     """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
     if record is None:
         return desired
-    wanted = parameters_of(spec, record.parameters)
+    wanted = parameters_of(spec, record.parameters, members)
     due = tuple(parameter_changes(record.parameters, wanted))
     return replace(desired, settings=due, mode=mode_rule(record, spec))

@@ -51,6 +51,7 @@ from dwcp_operator.resource.pods import (
     Tracing,
     Upgrade,
 )
+from dwcp_operator.resource.store import Compaction, StoreStatus, quota_bytes, quota_problem
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"
@@ -75,6 +76,7 @@ ConditionType = Literal[
     "ByzantineFault",
     "ModeSettled",
     "ZonesSpread",
+    "StoreFull",
 ]
 
 
@@ -87,8 +89,9 @@ class Storage(Model):
     """The volume of each member."""
 
     size: Size = "1Gi"
-    """Size of each member's volume. You can increase it if the StorageClass allows that. If the
-    increase is refused, you can set the old size again. Local clusters ignore it."""
+    """Size of each member's volume, which determines the default quota. You can increase it if the
+    StorageClass allows that. If the increase is refused, you can set the old size again. For local
+    clusters, it is the disk space that each member may use."""
     storage_class_name: Label | None = None
     """StorageClass of the volumes (default: the default class). If you change it, the members are
     replaced one by one by new members on volumes of the new class. Kubernetes only."""
@@ -187,6 +190,13 @@ class ClusterSpec(Model):
     restarts members one at a time."""
     storage: Storage = Field(default_factory=Storage, json_schema_extra=EMPTY)
     """The volume of each member."""
+    quota: Size | None = None
+    """Limit of the store's size, with its history: at most 8Gi. Absent: the largest that fits the
+    volume, which is a quarter of spec.storage.size without spec.logRetention. A higher quota
+    applies once the volumes have grown."""
+    compaction: Compaction | None = None
+    """How much history the store keeps. Absent: one hour. Whatever you set, the store compacts
+    earlier if it needs the space."""
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members (default: the operator's own image). Kubernetes only."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
@@ -251,6 +261,16 @@ class ClusterSpec(Model):
     def replace_after_ms(self) -> int:
         """Milliseconds after which a failing member is replaced; 0 for never."""
         return rules.duration_ms(self.replace_after)
+
+    @property
+    def quota_bytes(self) -> int:
+        """The quota in bytes, once the volumes have their size."""
+        return quota_bytes(self.quota, self.storage.size, self.log_retention)
+
+    @model_validator(mode="after")
+    def _quota_fits_the_volume(self) -> Self:
+        refuse(quota_problem(self.quota, self.storage.size, self.log_retention))
+        return self
 
     @model_validator(mode="after")
     def _adopts_whole_clusters(self) -> Self:
@@ -451,6 +471,8 @@ class ClusterStatus(Model):
     storage_size: Annotated[str, Field(max_length=32)] | None = None
     """The size that was last requested for the volumes, such as 2Gi. spec.storage.size cannot be
     smaller."""
+    store: StoreStatus | None = None
+    """The size of the store, and its quota."""
     upgrade: UpgradeStatus | None = None
     """The state of the last update."""
     membership: MembershipStatus | None = None
@@ -464,7 +486,8 @@ class ClusterStatus(Model):
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
-    """Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled, ZonesSpread."""
+    """Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled, ZonesSpread,
+    StoreFull."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""

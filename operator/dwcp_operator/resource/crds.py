@@ -15,7 +15,8 @@ from typing import Any, Final
 import yaml
 from pydantic import BaseModel
 
-from dwcp_operator.resource import access, backup_store, backups, rules
+from dwcp.wire.members.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
+from dwcp_operator.resource import access, backup_store, backups, rules, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
@@ -275,6 +276,7 @@ def _spec_rules() -> Iterator[Schema]:
     unsafe_reads = f"spec{rules.FAST_READS_CRASH}"
     yield _rule("self.trust != 'Crash' || !self.fastReads", unsafe_reads, ".fastReads")
     yield from _duration_rules()
+    yield from _store_rules()
     yield from _bootstrap_rules()
     yield from _access_rules()
     first = "self.clients[0] == oldSelf.clients[0]"
@@ -307,6 +309,24 @@ def _duration_rules() -> Iterator[Schema]:
         f"duration(self.replaceAfter) >= duration('{rules.REPLACE_AFTER_MS_MIN}ms')",
         "spec.replaceAfter is out of range: use 30s or more, or 0s for never",
         ".replaceAfter",
+    )
+
+
+def _store_rules() -> Iterator[Schema]:
+    size, retention, quota = (
+        f"int(quantity(self.{field}).asApproximateFloat())"
+        for field in ("storage.size", "logRetention", "quota")
+    )
+    usable = f"({size} - (has(self.logRetention) ? {retention} : 0))"
+    yield _rule(f"{usable} >= {VOLUME_BYTES_MIN}", f"spec{store.VOLUME_TOO_SMALL}", ".storage.size")
+    for most, problem in (
+        (QUOTA_BYTES_MAX, store.QUOTA_TOO_LARGE),
+        (f"{usable} / {VOLUME_PER_QUOTA * MIB} * {MIB}", store.QUOTA_DOES_NOT_FIT),
+    ):
+        yield _rule(f"!has(self.quota) || {quota} <= {most}", f"spec{problem}", ".quota")
+    yield _rule(
+        "!has(self.compaction) || !has(self.compaction.age) || !has(self.compaction.revisions)",
+        f"spec.compaction {store.ONE_SCHEDULE}",
     )
 
 

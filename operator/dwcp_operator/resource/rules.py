@@ -30,6 +30,7 @@ CHECKPOINT_INTERVAL_MAX: Final = 1000
 NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^[0-9]{1,6}(ms|s)$"
+AGE_PATTERN: Final = "^[0-9]{1,6}[smh]$"
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
@@ -108,10 +109,22 @@ def request_timeout_problem(text: str) -> str | None:
     return None
 
 
+def age_problem(text: str) -> str | None:
+    """Why this age of the history is invalid, or None."""
+    if re.fullmatch(AGE_PATTERN, text) is None:
+        return "is not a duration: write seconds, minutes or hours, such as 30m or 24h"
+    return None
+
+
+def age_ms(text: str) -> int:
+    """Milliseconds of an age that was validated."""
+    return int(text[:-1]) * {"s": 1000, "m": 60_000, "h": 3_600_000}[text[-1]]
+
+
 def size_problem(text: str) -> str | None:
-    """Why this volume size is invalid, or None."""
+    """Why this size is invalid, or None."""
     if re.fullmatch(SIZE_PATTERN, text) is None:
-        return "is not a volume size: write a whole number and its unit, such as 1Gi or 500Mi"
+        return "is not a size: write a whole number and its unit, such as 1Gi or 500Mi"
     return None
 
 

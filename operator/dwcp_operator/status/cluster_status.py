@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
+from dwcp.wire.status import StoreView
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.resource.access import AccessStatus
 from dwcp_operator.resource.cluster import (
@@ -14,6 +15,7 @@ from dwcp_operator.resource.cluster import (
     UpgradeStatus,
 )
 from dwcp_operator.resource.modes import ModeChangeStatus
+from dwcp_operator.resource.store import StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary
 from dwcp_operator.status.mode_reason import mode_reason, switch_status
 
@@ -64,11 +66,21 @@ def cluster_status(
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
+        store=None if agreed.store is None else _store(agreed.store),
         membership=membership,
         upgrade=upgrade,
         access=access,
         members=members,
         conditions=conditions(seen, generation, before.conditions if before else (), now),
+    )
+
+
+def _store(store: StoreView) -> StoreStatus:
+    return StoreStatus(
+        size_bytes=store.size_bytes,
+        data_bytes=store.data_bytes,
+        quota_bytes=store.quota_bytes,
+        full=store.full,
     )
 
 

@@ -24,6 +24,7 @@ from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.rules import CRASH_TRUST_SIZES
+from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.mode_reason import mode_reason
 from dwcp_operator.status.progress import activity, waiting
 
@@ -73,6 +74,9 @@ class Reason(StrEnum):
     MODE_AGREED = "ModeAgreed"
     SWITCHING_MODE = "SwitchingMode"
     NO_AGREEMENT = "NoAgreement"
+    HAS_SPACE = "HasSpace"
+    NEARLY_FULL = "NearlyFull"
+    NO_SPACE = "NoSpace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +176,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "ByzantineFault", _byzantine_fault(seen)
     yield "ModeSettled", _mode_settled(seen)
     yield "ZonesSpread", _zones_spread(seen)
+    yield "StoreFull", _store_full(seen)
 
 
 def _available(seen: Situation) -> Verdict:
@@ -370,6 +375,19 @@ def _mode_settled(seen: Situation) -> Verdict:
     if seen.desired.settings or (rule.forced or rule.fixed or runs) != runs:
         return "False", Reason.SWITCHING_MODE, why
     return "True", Reason.MODE_AGREED, why
+
+
+def _store_full(seen: Situation) -> Verdict:
+    """The messages have no sizes, because each change of a message is written at once."""
+    store, advice = seen.agreed.store, "delete keys, or raise spec.storage.size and spec.quota"
+    if store is None:
+        return "Unknown", Reason.NO_AGREEMENT, "too few members report the store's size"
+    if store.full:
+        return "True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}"
+    share = f"{NEARLY_FULL_PERCENT}% of the quota"
+    if store.data_bytes * 100 > store.quota_bytes * NEARLY_FULL_PERCENT:
+        return "False", Reason.NEARLY_FULL, f"the data takes more than {share}: {advice}"
+    return "False", Reason.HAS_SPACE, f"the data takes less than {share}"
 
 
 def _zones_spread(seen: Situation) -> Verdict:

@@ -52,5 +52,7 @@ class EventReason(StrEnum):
     QUORUM_AT_RISK = "QuorumAtRisk"
     QUORUM_SAFE = "QuorumSafe"
     BYZANTINE_FAULT = "ByzantineFault"
+    STORE_FULL = "StoreFull"
+    STORE_HAS_SPACE = "StoreHasSpace"
     ACTION_FAILED = "ActionFailed"
     RESOURCE_UNREADABLE = "ResourceUnreadable"

@@ -27,6 +27,8 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
     ("QuorumAtRisk", "False"): (EventReason.QUORUM_SAFE, "Normal"),
     ("ByzantineFault", "True"): (EventReason.BYZANTINE_FAULT, "Warning"),
     ("ByzantineFault", "Unknown"): (EventReason.BYZANTINE_FAULT, "Warning"),
+    ("StoreFull", "True"): (EventReason.STORE_FULL, "Warning"),
+    ("StoreFull", "False"): (EventReason.STORE_HAS_SPACE, "Normal"),
 }
 
 
@@ -98,6 +100,8 @@ def _condition(old: Condition | None, new: Condition) -> Transition | None:
     reason, kind = _CONDITIONS[new.type, new.status]
     if old is None and kind == "Normal":
         return None  # don't report that a new cluster is not at risk
+    if reason is EventReason.STORE_HAS_SPACE and old is not None and old.status == "Unknown":
+        return None  # the members report again, as after a start
     if old is None and new.type == "Available":
         return None  # the cluster is still being created
     return Transition(reason, f"{new.reason}: {new.message}", kind)

@@ -11,7 +11,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
-from dwcp.wire.status import PeerView
+from dwcp.wire.status import PeerView, StoreView
 from dwcp_replica.api.components import Component, ComponentCollector, ConsensusCollector
 from dwcp_replica.consensus.modes.reach import Link
 
@@ -87,6 +87,7 @@ class ReplicaMetrics:
         self.stable_checkpoint = self._gauge("stable_checkpoint", "Highest stable checkpoint.")
         self.pending = self._gauge("pending_requests", "Requests that are not executed yet.")
         self.revision = self._gauge("store_revision", "Revision of the key store.")
+        self._declare_store()
         self.pre_prepare_log_size = self._gauge(
             "pre_prepare_log_size", "Log entries above the stable checkpoint."
         )
@@ -210,6 +211,21 @@ class ReplicaMetrics:
                 gauge.labels(peer).set(value / 1e6 if name.endswith("_us") else value)
             else:
                 gauge.remove(peer)
+
+    def _declare_store(self) -> None:
+        self.store_size = self._gauge("store_size_bytes", "Size of the store's data and history.")
+        self.store_data = self._gauge("store_data_bytes", "Size of the store without its history.")
+        self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
+        self.store_full = self._gauge("store_full", "1 while the alarm NOSPACE is raised.")
+        self.compacted = self._gauge("store_compact_revision", "Revision of the last compaction.")
+
+    def show_store(self, store: StoreView) -> None:
+        """Set the gauges of the store's size."""
+        self.store_size.set(store.size_bytes)
+        self.store_data.set(store.data_bytes)
+        self.store_quota.set(store.quota_bytes)
+        self.store_full.set(store.full)
+        self.compacted.set(store.compact_revision)
 
     def show_peer(self, peer: PeerView) -> None:
         """Set the gauges of one other member; unknown values are omitted."""

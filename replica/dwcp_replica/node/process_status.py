@@ -105,6 +105,7 @@ def refresh(
     metrics.stable_checkpoint.set(status.stable)
     metrics.pending.set(status.pending)
     metrics.revision.set(running.store.revision)
+    metrics.show_store(running.store.key_store.quota.view())
     metrics.pre_prepare_log_size.set(status.pre_prepare_log_size)
     metrics.prepare_log_size.set(status.prepare_log_size)
     metrics.commit_log_size.set(status.commit_log_size)
@@ -176,6 +177,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "state_transfer": status.transfer,
         "state_transfer_left": status.transfer_left,
         "revision": running.store.revision,
+        "store": running.store.key_store.quota.view(),
         "pending_requests": status.pending,
         "commit_age_ms": running.health.commit_age_ms,
         "clock_skew_ms": running.engine.clock_skew_ms,

@@ -56,6 +56,16 @@ FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
 ACCOUNTS: Final = b"\x1f"
 
+HISTORY: Final = (EVENT, DEAD)
+"""The kinds of records that a compaction can delete."""
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES)
+RECORD_OVERHEAD_BYTES: Final = 80
+"""What the database and the digest's trie add to each record, besides a second copy of its key."""
+TOMBSTONE_BYTES: Final = 160
+"""What the deletion of a key adds, besides a third copy of the key."""
+LEASE_BYTES: Final = 512
+"""A lease with the votes of seven members."""
+
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
 
@@ -140,6 +150,21 @@ encode: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
 def decoder(shape: type[_Shape]) -> Callable[[bytes], _Shape]:
     """Make a decoder for our own records. Invalid data is a bug here, and may end the process."""
     return msgspec.msgpack.Decoder(shape).decode
+
+
+def record_bytes(key: bytes, value: bytes | None) -> int:
+    """The size of a record as it counts towards the quota, or 0 if there is no value.
+
+    What members write must not count. Otherwise one of them could cause a compaction or NOSPACE.
+    """
+    if value is None:
+        return 0
+    kind, size_bytes = key[:1], RECORD_OVERHEAD_BYTES + 2 * len(key) + len(value)
+    if kind == LIVE:
+        return size_bytes + len(key) + TOMBSTONE_BYTES
+    if kind == LEASE:
+        return LEASE_BYTES
+    return 0 if key.startswith(_UNCOUNTED) else size_bytes
 
 
 def number(value: int) -> bytes:

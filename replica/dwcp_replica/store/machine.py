@@ -15,6 +15,9 @@ There are two ways to write a machine:
 - `StateMachine`: keep the state in any form and write all four methods. The whole state is compared
   and stored at every checkpoint, so the cost depends on its size.
 
+The machine's state counts towards the store's quota. If the store is full, a command that enlarges
+the state is undone and fails with NOSPACE. Other commands still work.
+
 The machine's state and the client sessions are stored, digested and transferred together. A
 restored state therefore still knows which commands were executed.
 """
@@ -29,6 +32,10 @@ import msgspec
 
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
+from dwcp_replica.store import failures
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.layout import RECORD_OVERHEAD_BYTES, record_bytes
+from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.records import Records, Section
 from dwcp_replica.store.undo import UndoRecords
 
@@ -127,6 +134,9 @@ _PIECES: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
 UNSAVED_COMMANDS_MAX: Final = 4096
 """A `StateMachine` is saved after this many commands, because undoing one repeats the others."""
+UNMEASURED_BYTES_MIN: Final = 64 * 1024
+"""Measuring a `StateMachine` takes a snapshot. So that waits until the commands since the last time
+have this size, and an eighth of the machine's."""
 
 
 class RestoreFaultError(Exception):
@@ -147,20 +157,41 @@ class Embedded:
         self._unsaved: list[tuple[bytes, Moment]] = []
         self._marks: list[int] = []
 
-    def apply(self, command: bytes, moment: Moment) -> bytes | Failure:
+    def apply(self, command: bytes, moment: Moment, keys: KeyStore) -> bytes | Failure:
         """Execute a command. Returns the answer, or why the command was refused.
 
-        After an exception, nothing has changed.
+        The machine shares the quota of `keys`. After an exception, nothing has changed.
         """
+        head = keys.keys.head
+        unmeasured_bytes = head.unmeasured_bytes + len(command) + RECORD_OVERHEAD_BYTES
+        is_due = unmeasured_bytes > max(head.machine_bytes // 8, UNMEASURED_BYTES_MIN)
+        measures = self._has_records or is_due or head.refuses_writes
+        before_bytes = self._size_bytes(keys.meter) if measures else 0
         self.mark()
         self._unsaved.append((command, moment))
         try:
             answer = self._apply(command, moment)
+            added_bytes = self._size_bytes(keys.meter) - before_bytes if measures else 0
         except Exception:
             self.undo()
             raise
+        if not measures:
+            head.set_machine_sizes(head.machine_bytes, unmeasured_bytes)
+        elif not keys.quota.resize_machine(
+            head.machine_bytes if self._has_records else before_bytes, added_bytes
+        ):
+            self.undo()
+            return failures.NO_SPACE
         self.keep()
         return answer
+
+    def _size_bytes(self, meter: Meter) -> int:
+        """The size of a StateMachine. For a RecordsMachine, only differences have a meaning."""
+        if self._has_records:
+            return self._undoable.size_bytes
+        sizes = [record_bytes(_PIECES + key, value) for key, value in self._machine.snapshot()]
+        meter.charge(len(sizes), sum(sizes))
+        return sum(sizes)
 
     def _apply(self, command: bytes, moment: Moment) -> bytes | Failure:
         try:

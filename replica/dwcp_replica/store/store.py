@@ -206,7 +206,7 @@ class Store:
     def has_garbage(self) -> bool:
         """True if entries are needed to complete a compaction, even without client requests."""
         is_paused = self.storage.target is not None or self.failed.is_paused("keys", self.stamp_ms)
-        return not is_paused and self._keys.keys.has_garbage
+        return not is_paused and self._has_garbage
 
     def on_error(self, handler: Callable[[Exception], None]) -> None:
         """Call `handler` with each unexpected exception, after its step was undone."""
@@ -217,6 +217,7 @@ class Store:
         self.record = record
         self.modes.enter(record)
         self._keys.leases.enter(record)
+        self._keys.set_parameters(record.parameters)
         clients = frozenset(client.key for client in record.clients)
         self._keys.access.set_clients(clients)
         for former in self._refused.keys() - clients:
@@ -254,8 +255,7 @@ class Store:
         self.wall_ms = self.modes.wall_ms = batch.wall_ms
         keys.leases.set_time(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
-        needs_space = keys.keys.has_garbage or keys.keys.head.full
-        self._housekeep("keys", partial(keys.advance, now_ms), is_due=needs_space)
+        self._housekeep("keys", partial(keys.advance, now_ms), is_due=keys.is_due(now_ms))
         self._housekeep(
             "sessions", partial(sessions.collect, now_ms), is_due=sessions.has_expired(now_ms)
         )
@@ -263,6 +263,8 @@ class Store:
             yield self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
+        # It depends on this entry's quota, and members enter the next epoch at different times.
+        self._has_garbage = keys.compactor.has_work
         self.in_entry = False
 
     def lookup(self, envelope: Envelope, body: EnvelopeBody) -> Outcome | Refusal | None:
@@ -394,6 +396,7 @@ class Store:
         self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
+        self._has_garbage = self._keys.keys.has_garbage
         self.modes = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
         self.failed = FailedSteps(self.storage)
@@ -537,9 +540,10 @@ class Store:
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         meter, limits = self._keys.meter, self._limits
         began, is_small = meter.used, self._spent.get(client, 0) > limits.entry_budget
-        revision = self.revision
+        revision, size_bytes = self.revision, self._keys.quota.size_bytes
         failing = self._known_failures.get(self._place, 0)
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
+        self._keys.compactor.make_room(self._keys.quota.size_bytes - size_bytes)
         cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._place, failing), revision)
@@ -620,7 +624,7 @@ class Store:
         if self._machine is None:
             return _NO_MACHINE, 0
         moment = Moment(self.applied_index, self.stamp_ms, client)
-        answer = self._machine.apply(payload, moment)
+        answer = self._machine.apply(payload, moment, self._keys)
         if isinstance(answer, Failure):
             return answer, 0
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from dwcp_replica.store.layout import HISTORY, record_bytes
 from dwcp_replica.store.records import Records
 
 
 class UndoRecords:
-    """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest."""
+    """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest.
 
-    def __init__(self, records: Records) -> None:
+    They also follow the size of the records (`layout.record_bytes`), and its part that is history.
+    """
+
+    def __init__(self, records: Records, size_bytes: int = 0, history_bytes: int = 0) -> None:
         self.records = records
+        self.size_bytes = size_bytes
+        self.history_bytes = history_bytes
         self._before: list[tuple[bytes, bytes | None]] = []
-        self._marks: list[int] = []
+        self._marks: list[tuple[int, int, int]] = []
         self.get = records.get
         self.keys = records.keys
         self.digest = records.digest
@@ -31,25 +37,32 @@ class UndoRecords:
 
     def set(self, key: bytes, value: bytes) -> None:
         """See Records."""
-        if self._marks:
-            self._before.append((key, self.get(key)))
+        self._will_change(key, value)
         self.records.set(key, value)
 
     def update(self, changes: Mapping[bytes, bytes]) -> None:
         """See Records."""
-        if self._marks:
-            self._before += zip(changes, map(self.get, changes), strict=True)
+        for key, value in changes.items():
+            self._will_change(key, value)
         self.records.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
-        if self._marks:
-            self._before.append((key, self.get(key)))
+        self._will_change(key, None)
         self.records.remove(key)
+
+    def _will_change(self, key: bytes, value: bytes | None) -> None:
+        old = self.get(key)
+        if self._marks:
+            self._before.append((key, old))
+        change_bytes = record_bytes(key, value) - record_bytes(key, old)
+        self.size_bytes += change_bytes
+        if key.startswith(HISTORY):
+            self.history_bytes += change_bytes
 
     def mark(self) -> None:
         """Start to remember old values."""
-        self._marks.append(len(self._before))
+        self._marks.append((len(self._before), self.size_bytes, self.history_bytes))
 
     def keep(self) -> None:
         """Keep the changes since the last `mark`. An outer mark can still undo them."""
@@ -59,7 +72,7 @@ class UndoRecords:
 
     def undo(self) -> dict[bytes, bytes | None]:
         """Undo the changes since the last `mark`. Returns the restored records."""
-        start = self._marks.pop()
+        start, self.size_bytes, self.history_bytes = self._marks.pop()
         restored = dict(reversed(self._before[start:]))  # the oldest value of each key wins
         del self._before[start:]
         for key, value in restored.items():

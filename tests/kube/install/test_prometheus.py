@@ -32,6 +32,11 @@ RAISED_BY = {
     "DWCPMemberMuted": {"dwcp_muted": "0 1 0 0"},
     "DWCPMemberIll": {"dwcp_ready": "1 1 1 1", "dwcp_healthy": "1 1 1 0"},
     "DWCPDiskFull": {"dwcp_disk_full": "0 0 1 0"},
+    "DWCPStoreNearlyFull": {
+        "dwcp_store_data_bytes": "76 76 76 0",
+        "dwcp_store_quota_bytes": "100 100 100 100",
+    },
+    "DWCPStoreFull": {"dwcp_store_full": "1 1 1 0"},
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
     "DWCPViewChanges": {"dwcp_view_changes_total": "+1 +1 +1 +1"},
 }

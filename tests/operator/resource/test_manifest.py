@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_operator.resource import access
+from dwcp_operator.resource import access, store
 from dwcp_operator.resource.manifest import MANIFEST_BYTES_MAX, ManifestError, load_manifest
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
@@ -40,8 +40,15 @@ SPEC_PROBLEMS = {
     "storage: 1Gi": "spec.storage=1Gi is not a mapping: write its fields below it, indented",
     "storage: {siz: 1Gi}": "spec.storage.siz is not a field: did you mean size?",
     "storage: {size: 1}": "spec.storage.size=1 is not text: write it in quotes",
-    'storage: {size: "0Gi"}': "spec.storage.size=0Gi is not a volume size: "
+    'storage: {size: "0Gi"}': "spec.storage.size=0Gi is not a size: "
     "write a whole number and its unit, such as 1Gi or 500Mi",
+    "storage: {size: 100Mi}": f"spec{store.VOLUME_TOO_SMALL}",
+    "logRetention: 1Gi": f"spec{store.VOLUME_TOO_SMALL}",
+    "quota: 257Mi": f"spec{store.QUOTA_DOES_NOT_FIT} to 256Mi",
+    "quota: 9Gi": "spec.quota is too large: use at most 8Gi",
+    "compaction: {age: 1d}": "spec.compaction.age=1d is not a duration: "
+    "write seconds, minutes or hours, such as 30m or 24h",
+    "compaction: {age: 1h, revisions: 5}": "spec.compaction has both age and revisions: remove one",
     "storage: {reclaim: Keep}": "spec.storage.reclaim=Keep is not known: use Retain or Delete",
     'storage: {storageClassName: ""}': 'spec.storage.storageClassName="" is too short: '
     "give at least 1 characters",
@@ -63,7 +70,8 @@ SPEC_PROBLEMS = {
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
-    "features, storage, image, resources, placement, upgrade, monitoring, tracing, "
+    "features, storage, quota, compaction, image, resources, placement, upgrade, monitoring, "
+    "tracing, "
     "replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
     "logRetention, bootstrap",

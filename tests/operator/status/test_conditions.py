@@ -6,6 +6,7 @@ from typing import get_args
 
 import pytest
 
+from dwcp.wire.status import StoreView
 from dwcp_operator.plan.agreement import agreement
 from dwcp_operator.plan.observation import (
     Desired,
@@ -91,7 +92,22 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "ByzantineFault": ("False", "NoEvidence"),
         "ModeSettled": ("True", "ModeAgreed"),
         "ZonesSpread": ("Unknown", "ZonesUnknown"),
+        "StoreFull": ("False", "HasSpace"),
     }
+
+
+def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> None:
+    full, nearly = (
+        report(store=StoreView(99, data_bytes, 100, full=data_bytes > 90, compact_revision=0))
+        for data_bytes in (95, 76)
+    )
+    for reports, verdict in (
+        ((full, report(), report(), report()), ("False", "HasSpace")),
+        ((full, nearly, report(), report()), ("False", "NearlyFull")),
+        ((full, full, full, report()), ("True", "NoSpace")),
+        ((full, None, None, None), ("Unknown", "NoAgreement")),
+    ):
+        assert verdicts(observed(*reports))["StoreFull"] == verdict
 
 
 def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:

@@ -29,6 +29,7 @@ HEALTHY = {
     "QuorumAtRisk": "False",
     "ByzantineFault": "False",
     "ModeSettled": "True",
+    "StoreFull": "False",
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from dwcp.wire.status import StoreView
 from dwcp_operator.plan.observation import Report
 
 _HEALTHY = Report(
@@ -22,6 +23,7 @@ _HEALTHY = Report(
     mute=None,
     evidence=(),
     seen_at="",
+    store=StoreView(size_bytes=20, data_bytes=10, quota_bytes=100, full=False, compact_revision=0),
 )
 
 

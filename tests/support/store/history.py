@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "69c773ccf1f1f639aed199c1c67f620d85392eba1e24896f486918185eccab00"
+GOLDEN = "b5c3ea9759388ea5183be10bb4f6b2e97e4c4ebb25691b4abe3c559296560092"
 """The digest of the state after `scenario`."""
 
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
 from dwcp_operator.plan.quorum import quorum
+from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
 SCRAPE_INTERVAL: Final = "30s"
@@ -30,6 +31,8 @@ _PANELS: Final = (
     ("View", "max by (pod) (dwcp_view{%s})", "short"),
     ("Log index: final", "max by (pod) (dwcp_final_index{%s})", "short"),
     ("Log index: executed", "max by (pod) (dwcp_applied_index{%s})", "short"),
+    ("Store: data", "max(dwcp_store_data_bytes{%s})", "bytes"),
+    ("Store: data and history", "max(dwcp_store_size_bytes{%s})", "bytes"),
     ("Requests waiting", "max by (pod) (dwcp_pending_requests{%s})", "short"),
     (
         "Sync of the log, p99",
@@ -88,7 +91,12 @@ def prometheus_rule(subject: Subject) -> Object:
             "groups": [
                 {
                     "name": f"dwcp.{subject.namespace}.{subject.name}",
-                    "rules": [*_alerts(subject), _internal_alert(subject), _backup_alert(subject)],
+                    "rules": [
+                        *_alerts(subject),
+                        *_store_alerts(subject),
+                        _internal_alert(subject),
+                        _backup_alert(subject),
+                    ],
                 }
             ]
         },
@@ -162,6 +170,26 @@ def _alerts(subject: Subject) -> Iterator[Object]:
         "0m",
         "warning",
         f"{where} has changed its leader more than 10 times in 15 minutes.",
+    )
+
+
+def _store_alerts(subject: Subject) -> Iterator[Object]:
+    """These use the median, so that one member can neither cause nor hide them."""
+    labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
+    share = f"dwcp_store_data_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
+    yield _alert(
+        "DWCPStoreNearlyFull",
+        f"quantile(0.5, {share}) > {NEARLY_FULL_PERCENT / 100}",
+        "1m",
+        "warning",
+        f"{where}: the data takes more than {NEARLY_FULL_PERCENT}% of the quota.",
+    )
+    yield _alert(
+        "DWCPStoreFull",
+        f"quantile(0.5, dwcp_store_full{{{labels}}}) > 0",
+        "0m",
+        "critical",
+        f"{where} refuses writes because its store is full.",
     )
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import starmap
 
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.documents.frontiers import FrontierGetRequest
@@ -46,7 +47,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.leases import Leases
-from dwcp_replica.store.layout import ACCESS, FROM_KEY, decoder, encode
+from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
 from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.undo import UndoRecords
 
@@ -56,6 +57,8 @@ GRANTS_PER_UNIT = 32
 """Comparing a key with this many grants is one unit of work."""
 _GRANT_BYTES = 32
 """The size of a typical grant, to estimate their number without decoding them."""
+ENTRIES_BYTES_MAX = 4 * 1024**2
+"""The size of all entries. They need a limit of their own, because a full store accepts them."""
 NOTHING = Access()
 """The permissions of anybody who is not a client."""
 _FOR_ALL_CLIENTS = (StatusRequest, AccessGetRequest, AccountsGetRequest, StrategiesGetRequest)
@@ -99,14 +102,16 @@ class AccessTable:
         """Clear the cached entry, because changes were undone."""
         self._latest = None
 
-    def set(self, request: AccessSetRequest) -> AccessSetResponse:
-        """Change a client's entry."""
+    def set(self, request: AccessSetRequest) -> AccessSetResponse | Failure:
+        """Change a client's entry. After a Failure, the caller must undo the change."""
         self._latest = None
         if request.access is None:
             self._records.remove(ACCESS + request.client)
-        else:
-            self._records.set(ACCESS + request.client, encode(request.access))
-        return AccessSetResponse()
+            return AccessSetResponse()
+        self._records.set(ACCESS + request.client, encode(request.access))
+        sizes = list(starmap(record_bytes, self._records.scan(ACCESS, after(ACCESS))))
+        self._meter.charge(len(sizes), sum(sizes))
+        return failures.ACCESS_TOO_LARGE if sum(sizes) > ENTRIES_BYTES_MAX else AccessSetResponse()
 
     def get(self, request: AccessGetRequest) -> AccessGetResponse:
         """Return a client's entry."""

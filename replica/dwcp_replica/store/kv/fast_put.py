@@ -29,8 +29,8 @@ from dwcp_replica.store.layout import (
 from dwcp_replica.store.meter import WRITE_UNITS, WRITTEN_BYTES_PER_UNIT
 from dwcp_replica.store.undo import UndoRecords
 
-VERSION_OVERHEAD_BYTES: Final = 64
-"""The size of a version besides key and value, for the quota and for the size of answers."""
+PUT_BYTES_MAX: Final = 1024
+"""A put adds at most this much to the size, besides its value and four copies of its key."""
 
 _DELETED: Final = False
 _decode_live = decoder(Live)
@@ -49,8 +49,8 @@ def put_run(
     """Execute the plain puts at the beginning of `operations`, each in its own revision.
 
     Returns their keys and their cost (meter.py). The run ends before an operation that is not a
-    put, is invalid, exceeds the quota or the budget, has a lease, or needs the old value, and
-    before a put to a key that was deleted before.
+    put, is invalid, may exceed `free_bytes` or the budget, has a lease, or needs the old value,
+    and before a put to a key that was deleted before.
     """
     get, written = records.get, dict[bytes, bytes]()
     revision, history, done = head.revision, head.history, []
@@ -66,7 +66,7 @@ def put_run(
         if type(put) is not PutRequest or put.lease or put.prev_kv:
             break
         key, value = put.key, put.value
-        size_bytes = len(key) + len(value) + VERSION_OVERHEAD_BYTES
+        size_bytes = 4 * len(key) + len(value) + PUT_BYTES_MAX
         if put.ignore_value or put.ignore_lease or size_bytes > left_bytes:
             break
         if not 0 < len(key) <= MAX_KEY_BYTES:
@@ -103,7 +103,6 @@ def put_run(
         done.append(key)
     if done:
         head.add_revisions(len(done), history)
-        head.add_bytes(free_bytes - left_bytes)
         records.update(written | event_log.records_for(first, events))
         index.added(created)
     return done, used

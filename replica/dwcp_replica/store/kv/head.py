@@ -14,6 +14,10 @@ class KeyHead(Struct, array_like=True):
     store goes back to a copy.
 
     - `compacted` is the last compacted revision, or -1. Events below `collected` have been deleted.
+    - `marks` are pairs of an agreed time and the revision at that time, see compaction.py.
+    - `size_bytes` and `history_bytes` are the size of the records when the head was last saved.
+    - `machine_bytes` is the size of a user's machine, not counting the effect of its latest
+      commands, which have `unmeasured_bytes`.
     - `history` is the hash of all changes so far.
     - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
       raised.
@@ -24,7 +28,11 @@ class KeyHead(Struct, array_like=True):
     revision: int = 1
     compacted: int = -1
     collected: tuple[int, int] = (0, 0)
-    stored_bytes: int = 0
+    marks: tuple[tuple[int, int], ...] = ()
+    size_bytes: int = 0
+    history_bytes: int = 0
+    machine_bytes: int = 0
+    unmeasured_bytes: int = 0
     history: bytes = bytes(32)
     full: bool = False
     raised: tuple[str, ...] = ()
@@ -47,15 +55,24 @@ class KeyHead(Struct, array_like=True):
         self.revision += count
         self.history = history
 
-    def add_bytes(self, size_bytes: int) -> None:
-        """Count stored bytes towards the quota. A negative number frees them."""
-        self.stored_bytes += size_bytes
+    def set_sizes(self, size_bytes: int, history_bytes: int) -> None:
+        """Note the size of the records, and its part that is history."""
+        self.size_bytes, self.history_bytes = size_bytes, history_bytes
+
+    def set_machine_sizes(self, machine_bytes: int, unmeasured_bytes: int = 0) -> None:
+        """Note the size of a user's machine."""
+        self.machine_bytes, self.unmeasured_bytes = machine_bytes, unmeasured_bytes
+
+    def add_mark(self, stamp_ms: int) -> None:
+        """Note that the current revision existed at this agreed time."""
+        self.marks += ((stamp_ms, self.revision),)
 
     def compact(self, revision: int) -> None:
         """Forbid reads below a revision."""
         # The events of the last compacted revision were kept for watches. Visit them again.
         self.collected = (min(self.collected[0], max(0, self.compacted)), 0)
         self.compacted = revision
+        self.marks = tuple(mark for mark in self.marks if mark[1] > revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:
         """Record that the compacted events below a position have been deleted."""
@@ -67,6 +84,11 @@ class KeyHead(Struct, array_like=True):
     def alarms(self) -> tuple[str, ...]:
         """All active alarms, sorted."""
         return tuple(sorted({*self.raised, *(("NOSPACE",) if self.full else ())}))
+
+    @property
+    def refuses_writes(self) -> bool:
+        """True if NOSPACE is raised, no matter by whom."""
+        return self.full or "NOSPACE" in self.raised
 
     def set_full(self, *, full: bool) -> None:
         """Raise or clear the store's own NOSPACE alarm."""

@@ -47,13 +47,16 @@ from dwcp.wire.operations import (
     StatusResponse,
     TxnRequest,
 )
+from dwcp.wire.records import Parameters
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
+from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.frontiers import FrontierTable
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
 from dwcp_replica.store.layout import KEY_HEAD, decoder, encode
@@ -61,9 +64,8 @@ from dwcp_replica.store.meter import UNLIMITED, WRITE_UNITS, OverBudgetError
 from dwcp_replica.store.records import Records
 from dwcp_replica.store.undo import UndoRecords
 
-EVENTS_PER_ENTRY: Final = 512
-"""The number of compacted events that one entry deletes."""
-
+_ADDITIONS: Final = (PutRequest, TxnRequest, LeaseGrantRequest)
+"""The operations that the quota can refuse."""
 _SETTINGS_READS: Final = (
     AccessGetRequest,
     AccountsGetRequest,
@@ -93,7 +95,6 @@ class KeyLimits:
     `operation_budget`: the work that one operation may do, see meter.py.
     """
 
-    quota_bytes: int = 2 * 1024**3
     leases: int = 131_072
     operation_budget: int = 150_000
 
@@ -107,10 +108,11 @@ class KeyStore:
     def __init__(self, records: Records, limits: KeyLimits | None = None) -> None:
         limits = limits or KeyLimits()
         self._limits = limits
-        self._records = UndoRecords(records)
         data = records.get(KEY_HEAD)
         head = KeyHead() if data is None else _decode_head(data)
-        self.keys = Mvcc(self._records, head, limits.quota_bytes)
+        self._records = UndoRecords(records, head.size_bytes, head.history_bytes)
+        self.keys = Mvcc(self._records, head)
+        self.set_parameters(Parameters())
         self.leases = Leases(self.keys, self._records, limits.leases)
         self._transactions = Transactions(self.keys)
         self.meter = self.keys.meter
@@ -121,6 +123,11 @@ class KeyStore:
         self._saved = data
         self._documents: list[DocumentRequest] = []
         self._marks: list[tuple[KeyHead, int]] = []
+
+    def set_parameters(self, parameters: Parameters) -> None:
+        """Use an epoch's quota and schedule of compactions. This changes no state."""
+        self.quota = Quota(self.keys, self._records, parameters.quota_bytes)
+        self.compactor = Compactor(self.keys, self.quota, parameters)
 
     def mark(self) -> None:
         """Start changes that `keep` or `undo` must end. Marks nest."""
@@ -154,14 +161,19 @@ class KeyStore:
         """The newest revision."""
         return self.keys.head.revision
 
+    def is_due(self, stamp_ms: int) -> bool:
+        """True if `advance` has more to do than to set the time."""
+        return self.compactor.is_due(stamp_ms) or self.keys.head.full != self.quota.is_full
+
     def advance(self, stamp_ms: int) -> None:
-        """Begin an entry: set the agreed time, and delete compacted events."""
+        """Begin an entry: set the agreed time, compact, and raise or clear NOSPACE."""
         self.leases.set_time(stamp_ms)
-        self.keys.collect(EVENTS_PER_ENTRY)
-        self.keys.recover_space()
+        self.compactor.advance(stamp_ms)
+        self.quota.update_alarm()
 
     def save(self) -> None:
         """End an entry."""
+        self.keys.head.set_sizes(self._records.size_bytes, self._records.history_bytes)
         data = encode(self.keys.head)
         if data != self._saved:
             self._records.set(KEY_HEAD, data)
@@ -182,9 +194,10 @@ class KeyStore:
         run: Iterable[Operation] = map(operations.__getitem__, range(start, len(operations)))
         if entry is not None:
             run = takewhile(lambda one: self._may_put(client, one), run)
+        budget = min(budget, self._limits.operation_budget)
         self.mark()
         try:
-            done = self.keys.put_run(run, min(budget, self._limits.operation_budget))
+            done = self.keys.put_run(run, self.quota.free_bytes, budget)
         except Exception:
             self.undo()
             raise
@@ -224,19 +237,32 @@ class KeyStore:
     def _all_or_nothing(
         self, operation: KeyOperation, answer_bytes_max: int, client: bytes
     ) -> tuple[Result, int]:
+        before = self.quota.data_bytes, self.quota.size_bytes
         self.mark()
         try:
             result, size_bytes = self._metered(operation, answer_bytes_max, client)
+            if type(result) is not Failure and self._is_refused(operation, *before):
+                result, size_bytes = failures.NO_SPACE, 0
         except Exception:
             self.undo()
             raise
         if type(result) is Failure:
             full = self.keys.head.full
             self.undo()
-            self.keys.head.set_full(full=full)  # a refused write raises NOSPACE
+            if result is failures.NO_SPACE:
+                self.quota.refuse(full=full)
         else:
             self.keep()
         return result, size_bytes
+
+    def _is_refused(self, operation: KeyOperation, data_bytes: int, size_bytes: int) -> bool:
+        """Check the quota after an operation. The sizes are those from before it."""
+        quota = self.quota
+        if quota.data_bytes < data_bytes:
+            quota.update_alarm()
+            return False
+        # Reads that skip the log come here too, and must not change the alarm.
+        return type(operation) in _ADDITIONS and quota.size_bytes > size_bytes and not quota.admit()
 
     def _metered(
         self, operation: KeyOperation, answer_bytes_max: int, client: bytes
@@ -372,11 +398,11 @@ class KeyStore:
     def _status(self) -> StatusResponse:
         head = self.keys.head
         return StatusResponse(
-            db_size=head.stored_bytes,
-            quota_bytes=self._limits.quota_bytes,
+            db_size=self.quota.size_bytes,
+            quota_bytes=self.quota.quota_bytes,
             compact_revision=max(0, head.compacted),
             leases=head.leases,
-            alarms=head.alarms,
+            alarms=self.quota.alarms,
         )
 
     def _alarm(self, request: AlarmRequest) -> AlarmResponse | Failure:

@@ -118,7 +118,7 @@ class Leases:
             return failures.TTL_TOO_LARGE
         if request.id and self.get(request.id) is not None:
             return failures.LEASE_EXISTS
-        if self._keys.refuses(0):
+        if self._keys.head.refuses_writes:
             return failures.NO_SPACE
         reserved, owned = self._leases_max // _RESERVED_PART, self._owned(client)
         has_reserve = owned < reserved // self._clients

@@ -39,7 +39,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.event_log import EventLog, Position
-from dwcp_replica.store.kv.fast_put import VERSION_OVERHEAD_BYTES, jumps, put_run
+from dwcp_replica.store.kv.fast_put import jumps, put_run
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.kv.recent_writes import RecentWrites
@@ -62,8 +62,10 @@ from dwcp_replica.store.layout import (
 from dwcp_replica.store.meter import SEEK_UNITS, WRITE_UNITS, Meter
 from dwcp_replica.store.undo import UndoRecords
 
-RECOVERED_SIXTEENTHS: Final = 15
-"""The store clears NOSPACE when at most this many sixteenths of the quota are used."""
+VERSION_OVERHEAD_BYTES: Final = 64
+"""The size of a version in an answer, besides its key and value."""
+SLICE_BYTES_MAX: Final = 8 * 1024**2
+"""`collect` stops after this many bytes of events."""
 
 COUNTED_MAX: Final = 2000
 """Up to this many keys are counted one by one."""
@@ -88,7 +90,7 @@ _decode_event = decoder(Event)
 
 
 def stored_bytes(kv: KeyValue) -> int:
-    """The size of one version, as it counts towards the quota."""
+    """The size of one version, as it counts towards the size of an answer."""
     return _version_bytes(kv.key, kv.value)
 
 
@@ -165,17 +167,29 @@ def _gather(
     return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
 
+def _first_events(
+    events: Iterator[tuple[Position, bytes]], events_max: int, bytes_max: int
+) -> tuple[list[tuple[Position, bytes]], bool]:
+    """Take events until one of the limits is reached. Also returns whether these are all."""
+    taken = []
+    for event in events:
+        taken.append(event)
+        bytes_max -= len(event[1])
+        if len(taken) == events_max or bytes_max <= 0:
+            return taken, False
+    return taken, True
+
+
 class Mvcc:
     """The key space in `records`. If a method returns a Failure, it changed nothing.
 
     After all changes that belong to one revision, the caller must call `end_revision`.
     """
 
-    def __init__(self, records: UndoRecords, head: KeyHead, quota_bytes: int) -> None:
+    def __init__(self, records: UndoRecords, head: KeyHead) -> None:
         self.head = head
         self.meter = Meter()
         self._records = records
-        self._quota_bytes = quota_bytes
         self._sub = 0
         self._event_log = EventLog(records)
         self._index = KeyIndex(records)
@@ -214,23 +228,20 @@ class Mvcc:
             value=value,
             lease=lease,
         )
-        size_bytes = _version_bytes(request.key, value)
-        if self.refuses(size_bytes):
+        if self.head.refuses_writes:
             return failures.NO_SPACE
         self.meter.charge(WRITE_UNITS, written_bytes=len(value) + len(data or b""))
         self._write(request.key, live, now)
-        self.head.add_bytes(size_bytes)
         return PutResponse(prev_kv=prev_kv)
 
-    def put_run(self, operations: Iterable[Operation], budget: int) -> int:
+    def put_run(self, operations: Iterable[Operation], free_bytes: int, budget: int) -> int:
         """Execute the plain puts at the beginning of `operations` (fast_put.py).
 
-        Returns their number. Together they cost at most `budget`.
+        Returns their number. Together they add at most `free_bytes`, and cost at most `budget`.
         """
         assert self._sub == 0, "a revision is being made"
-        if self.head.full or self.head.raised:
+        if self.head.refuses_writes or self.head.raised:
             return 0
-        free_bytes = self._quota_bytes - self.head.stored_bytes
         keys, cost = put_run(
             self.head, self._records, self._event_log, self._index, operations, free_bytes, budget
         )
@@ -335,20 +346,6 @@ class Mvcc:
             return failures.COMPACTED
         return None
 
-    def refuses(self, size_bytes: int) -> bool:
-        """True if the quota doesn't allow this many more bytes.
-
-        This raises NOSPACE, and all later writes are refused until space has been freed.
-        """
-        if self.head.stored_bytes + size_bytes > self._quota_bytes:
-            self.head.set_full(full=True)
-        return self.head.full or "NOSPACE" in self.head.raised
-
-    def recover_space(self) -> None:
-        """Clear NOSPACE if the store raised it and enough space has been freed."""
-        if self.head.stored_bytes <= self._quota_bytes * RECOVERED_SIXTEENTHS // 16:
-            self.head.set_full(full=False)
-
     def delete(self, key: bytes) -> None:
         """Delete an existing key, as part of the current revision."""
         live = self.live(key)
@@ -376,9 +373,10 @@ class Mvcc:
         if not self.has_garbage:
             return 0
         compacted = self.head.compacted
-        events = list(islice(self._event_log.scan(self.head.collected, compacted + 1), events_max))
+        scan = self._event_log.scan(self.head.collected, compacted + 1)
+        events, is_all = _first_events(scan, events_max, SLICE_BYTES_MAX)
         self.head.collect_to((compacted + 1, 0))
-        if len(events) == events_max:
+        if not is_all:
             revision, sub = events[-1][0]
             self.head.collect_to((revision, sub + 1))
         changes: dict[Position, bytes] = {}
@@ -388,21 +386,26 @@ class Mvcc:
                 self._forget(position, event)
                 changes[position] = b""
             elif event.previous is not None and event.previous.mod_revision < compacted:
-                self.head.add_bytes(-_version_bytes(event.key, event.previous.value))
                 stripped = structs.replace(event, previous=None, earlier=None, jump=None)
                 changes[position] = encode(stripped)
         self._event_log.replace(changes)
         return len(events)
 
     def _forget(self, position: Position, event: Event) -> None:
-        """Release the quota of an event that is being deleted, and the tombstone of its key."""
-        if event.previous is not None:
-            self.head.add_bytes(-_version_bytes(event.key, event.previous.value))
+        """Remove the tombstone that refers to an event that is being deleted."""
         if event.deleted:
-            self.head.add_bytes(-_version_bytes(event.key, b""))
             tip = self._dead(event.key)
             if tip is not None and tip.place[:2] == position:
                 self._records.remove(DEAD + event.key)
+
+    def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
+        """The next revision to compact, to delete about this many bytes but at most `events_max`.
+
+        The newest revision must not be compacted yet.
+        """
+        scan = self._event_log.scan((max(0, self.head.compacted), 0), self.head.revision)
+        events, _ = _first_events(scan, events_max, min(size_bytes, SLICE_BYTES_MAX))
+        return events[-1][0][0] + 1 if events else self.head.revision
 
     @property
     def has_garbage(self) -> bool:
@@ -454,7 +457,6 @@ class Mvcc:
             records.remove(LIVE + key)
             self._index.removed(LIVE + key)
             records.set(DEAD + key, encode(new_tip))
-            self.head.add_bytes(_version_bytes(key, b""))
         else:
             records.set(LIVE + key, encode(Live(now, new_tip)))
             if live is None:

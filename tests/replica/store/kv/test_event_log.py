@@ -14,7 +14,6 @@ from dwcp.wire.operations import (
     HashKVRequest,
     PutRequest,
     RangeRequest,
-    StatusRequest,
     TxnRequest,
 )
 from dwcp_replica.store import KeyStore
@@ -52,7 +51,7 @@ def take(store: KeyStore, step: Any) -> object:
 
 def seen(store: KeyStore, start: tuple[int, int], end: int) -> list[object]:
     """Events as watches read them, and the keys and hashes of all revisions."""
-    observed: list[object] = [*store.keys.events(start, end), take(store, StatusRequest())]
+    observed: list[object] = [*store.keys.events(start, end), store.quota.data_bytes]
     for revision in range(1, store.revision + 1):
         observed.append(take(store, RangeRequest(*EVERYTHING, revision=revision)))
         observed.append(take(store, HashKVRequest(revision)))

@@ -20,8 +20,9 @@ from dwcp.wire.operations import (
     PutRequest,
     PutResponse,
 )
+from dwcp.wire.records import Parameters
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.store import KeyLimits, KeyStore
+from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 
 CLIENT = b"c" * 32
@@ -56,13 +57,14 @@ def in_runs(keys: KeyStore, operations: list[KeyOperation]) -> tuple[list[object
     return answers, run
 
 
-@given(OPERATIONS, st.sampled_from([600, 2000, 2**30]))
+@given(OPERATIONS, st.sampled_from([1500, 5000, 2**30]))
 def test_a_run_of_puts_gives_the_same_state_as_single_puts(
     operations: list[KeyOperation], quota_bytes: int
 ) -> None:
-    limits = KeyLimits(quota_bytes=quota_bytes)
     one, other = MemoryRecords(), MemoryRecords()
-    single, running = (KeyStore(records, limits) for records in (one, other))
+    single, running = (KeyStore(records) for records in (one, other))
+    for keys in (single, running):
+        keys.set_parameters(Parameters(quota_bytes=quota_bytes))
     for start in range(0, len(operations), 20):
         entry = operations[start : start + 20]
         expected = [single.execute(operation, ANSWER_BYTES, CLIENT)[0] for operation in entry]

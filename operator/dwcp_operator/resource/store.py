@@ -1,0 +1,93 @@
+"""The settings and the status of the store: its quota, and the schedule of its compactions."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Self
+
+from pydantic import Field, model_validator
+
+from dwcp.wire.members.volume import (
+    MIB,
+    QUOTA_BYTES_MAX,
+    VOLUME_BYTES_MIN,
+    VOLUME_PER_QUOTA,
+    largest_quota_bytes,
+)
+from dwcp.wire.records import Parameters
+from dwcp_operator.resource import rules
+from dwcp_operator.resource.fields import Model, checked, refuse
+
+NEARLY_FULL_PERCENT: Final = 75
+"""The status and an alert warn when the data takes more of the quota."""
+ONE_SCHEDULE: Final = "has both age and revisions: remove one"
+VOLUME_TOO_SMALL: Final = (
+    f".storage.size is too small: use at least {VOLUME_BYTES_MIN // MIB}Mi, plus spec.logRetention"
+)
+QUOTA_TOO_LARGE: Final = f".quota is too large: use at most {QUOTA_BYTES_MAX // 1024 // MIB}Gi"
+QUOTA_DOES_NOT_FIT: Final = (
+    f".quota does not fit the volume: spec.storage.size must be {VOLUME_PER_QUOTA} times as large, "
+    "plus spec.logRetention. Raise the size, or lower the quota"
+)
+
+
+class Compaction(Model):
+    """The schedule of automatic compactions. Set at most one field."""
+
+    age: (
+        Annotated[
+            str,
+            Field(json_schema_extra={"pattern": rules.AGE_PATTERN, "maxLength": 7}),
+            checked(rules.age_problem),
+        ]
+        | None
+    ) = None
+    """Keep the history for this long, such as 30m or 24h. 0s turns the schedule off, for an
+    application that compacts by itself."""
+    revisions: Annotated[int, Field(ge=1, le=10**12)] | None = None
+    """Keep this many revisions, however old they are."""
+
+    @model_validator(mode="after")
+    def _has_one_schedule(self) -> Self:
+        refuse(ONE_SCHEDULE if self.age is not None and self.revisions is not None else None)
+        return self
+
+    @property
+    def keep_ms(self) -> int:
+        """The age in milliseconds; 0 if the store does not compact by age."""
+        if self.age is not None:
+            return rules.age_ms(self.age)
+        return Parameters().keep_ms if self.revisions is None else 0
+
+
+class StoreStatus(Model):
+    """The size of the store and its quota, as f+1 members report them."""
+
+    size_bytes: int
+    """The size of data and history. Compaction keeps it below the quota."""
+    data_bytes: int
+    """The size without the history. The store is full when this reaches 15/16 of the quota."""
+    quota_bytes: int
+    """The quota that applies now."""
+    full: bool
+    """Whether the alarm NOSPACE is raised."""
+
+
+def quota_problem(quota: str | None, volume: str, log_retention: str | None) -> str | None:
+    """Why these sizes don't fit together, or None. The sentence continues "spec"."""
+    largest_bytes = quota_bytes(None, volume, log_retention)
+    if not largest_bytes:
+        return VOLUME_TOO_SMALL
+    wanted_bytes = quota_bytes(quota, volume, log_retention)
+    if wanted_bytes > QUOTA_BYTES_MAX:
+        return QUOTA_TOO_LARGE
+    if wanted_bytes > largest_bytes:
+        return f"{QUOTA_DOES_NOT_FIT} to {largest_bytes // MIB}Mi"
+    return None
+
+
+def quota_bytes(quota: str | None, volume: str, log_retention: str | None) -> int:
+    """The quota in bytes: `quota`, or else the largest that fits the volume."""
+    if quota is not None:
+        return rules.size_bytes(quota) or 0
+    retained_bytes = rules.size_bytes(log_retention or "0") or 0
+    return largest_quota_bytes(rules.size_bytes(volume) or 0, retained_bytes)

@@ -1,0 +1,110 @@
+"""Automatic compaction: on a schedule, and whenever the history is too large for the quota.
+
+No member decides on a compaction. It follows from the state, the epoch's parameters and the agreed
+time, so all members compact at the same place in the log.
+
+*By age.* The store notes its revision sixteen times per period (`KeyHead.marks`), and compacts up
+to the newest mark that is a whole period old. *By revisions.* It compacts in steps of a sixteenth
+of the revisions that it keeps. Both happen at the start of an entry, so an idle store waits for
+its next one.
+
+*For room.* A request that leaves too much history (quota.py) deletes at least as many bytes of the
+oldest events as it has added. Compaction thus keeps up with any rate of writes, and deletes little
+more than it must. If the history is too large for another reason, such as a smaller quota, each
+entry deletes one slice.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dwcp.wire.records import Parameters
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.quota import Quota
+
+EVENTS_PER_SLICE: Final = 512
+SLICES_PER_REQUEST: Final = 128
+"""Enough for the largest request, even if the history consists of the smallest events."""
+AHEAD_BYTES_MAX: Final = 32 * 1024
+"""A request frees a little more than it must, so that most small ones need not compact."""
+STEPS: Final = 16
+MARKS_MAX: Final = 2 * STEPS
+"""After a change of the period, the marks of the old one remain for a while."""
+
+
+class Compactor:
+    """Compacts the history of `keys`."""
+
+    def __init__(self, keys: Mvcc, quota: Quota, parameters: Parameters) -> None:
+        self._keys = keys
+        self._quota = quota
+        self._parameters = parameters
+
+    @property
+    def has_work(self) -> bool:
+        """True if there is history to delete, whether or not clients send requests."""
+        return self._keys.has_garbage or self._excess_bytes > 0
+
+    def is_due(self, now_ms: int) -> bool:
+        """True if `advance` would change something."""
+        is_scheduled = self._scheduled(now_ms) > self._keys.head.compacted
+        return is_scheduled or self._needs_mark(now_ms) or self.has_work
+
+    def advance(self, now_ms: int) -> None:
+        """Begin an entry: follow the schedule, and delete one slice of events."""
+        keys, head = self._keys, self._keys.head
+        if (revision := self._scheduled(now_ms)) > head.compacted:
+            head.compact(revision)
+        if self._needs_mark(now_ms):
+            head.add_mark(now_ms)
+        if self._excess_bytes > 0 and not keys.has_garbage:
+            # The events of the compacted revision stay, and one deletion can have very many. A
+            # full store gets no next revision from its clients, so it needs an empty one.
+            if head.compacted == head.revision:
+                head.end_revision()
+            head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
+        keys.collect(EVENTS_PER_SLICE)
+
+    def make_room(self, added_bytes: int) -> None:
+        """End a request that has added this much to the size."""
+        if added_bytes <= 0 or (excess_bytes := self._excess_bytes) <= 0:
+            return
+        keys, quota = self._keys, self._quota
+        ahead_bytes = min(quota.history_bytes_max // 64, AHEAD_BYTES_MAX)
+        goal_bytes = quota.history_bytes - min(excess_bytes, added_bytes) - ahead_bytes
+        for _ in range(SLICES_PER_REQUEST):
+            if (left_bytes := quota.history_bytes - goal_bytes) <= 0:
+                return
+            if not keys.has_garbage:
+                # No empty revision here: clients count a request's revisions by its writes.
+                if keys.head.compacted == keys.head.revision:
+                    return
+                keys.head.compact(keys.revision_that_frees(left_bytes, EVENTS_PER_SLICE))
+            keys.collect(EVENTS_PER_SLICE)
+
+    @property
+    def _excess_bytes(self) -> int:
+        return self._quota.history_bytes - self._quota.history_bytes_max
+
+    def _scheduled(self, now_ms: int) -> int:
+        """The revision up to which the schedule compacts now, or -1."""
+        head, revision = self._keys.head, -1
+        if keep_ms := self._parameters.keep_ms:
+            for stamp_ms, marked in head.marks:
+                if now_ms - stamp_ms < keep_ms:
+                    break
+                revision = marked
+        if keep := self._parameters.keep_revisions:
+            oldest = head.revision - keep
+            if oldest - max(head.compacted, 1) > keep // STEPS:
+                revision = max(revision, oldest)
+        return revision
+
+    def _needs_mark(self, now_ms: int) -> bool:
+        head, keep_ms = self._keys.head, self._parameters.keep_ms
+        if not keep_ms or len(head.marks) >= MARKS_MAX:
+            return False
+        if not head.marks:
+            return head.revision > max(head.compacted, 1)
+        stamp_ms, revision = head.marks[-1]
+        return head.revision > revision and now_ms - stamp_ms >= keep_ms // STEPS

@@ -1,0 +1,126 @@
+"""The quota: how large the store is, and when it refuses writes.
+
+The *size* counts every record as it is stored (`layout.record_bytes`), and the state of a user's
+machine. It has two parts:
+
+- *History* is what a compaction can delete: events and tombstones. It may take three quarters of
+  what the data leaves free. Beyond that, the store compacts itself (compaction.py). History is
+  therefore no reason to refuse a write.
+- *Data* is the rest. If it would exceed 15/16 of the quota, the store raises NOSPACE. The last
+  sixteenth leaves watches some history. The alarm ends when the data is down to 14/16.
+
+A full store refuses only puts, new leases, and commands that enlarge a user's machine. A deletion
+needs no room, because each key's size includes its tombstone. Sessions, settings and the votes of
+members have small limits of their own.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import structs
+
+from dwcp.wire.status import StoreView
+from dwcp_replica.store.kv.head import KeyHead
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.undo import UndoRecords
+
+FULL_SIXTEENTHS: Final = 15
+RECOVERED_SIXTEENTHS: Final = 14
+REQUEST_BYTES: Final = 8 * 1024**2
+"""History is compacted after each request. Until then, the size may exceed the quota by this much.
+
+That is more than a request can add, unless it copies large values with `ignore_value`.
+"""
+
+
+class Quota:
+    """The size of the store, compared with `quota_bytes`. All its state is in the KeyHead."""
+
+    def __init__(self, keys: Mvcc, records: UndoRecords, quota_bytes: int) -> None:
+        self._keys = keys
+        self._records = records
+        self.quota_bytes = quota_bytes
+
+    @property
+    def head(self) -> KeyHead:
+        """The counters and alarms. An undo replaces this object."""
+        return self._keys.head
+
+    @property
+    def size_bytes(self) -> int:
+        """Data and history."""
+        return self._records.size_bytes + self.head.machine_bytes
+
+    @property
+    def history_bytes(self) -> int:
+        """The part of the size that a compaction can delete."""
+        return self._records.history_bytes
+
+    @property
+    def data_bytes(self) -> int:
+        """The size without the history."""
+        return self.size_bytes - self.history_bytes
+
+    @property
+    def history_bytes_max(self) -> int:
+        """The history that the store keeps at most."""
+        return max(self.quota_bytes - self.data_bytes, self.quota_bytes // 16) * 3 // 4
+
+    @property
+    def free_bytes(self) -> int:
+        """How much writes can add before `admit` may refuse one."""
+        for_data = self._data_bytes_max(is_full=False) - self.data_bytes
+        return min(for_data, self.quota_bytes + REQUEST_BYTES - self.size_bytes)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the store's own NOSPACE alarm should be raised."""
+        return self.data_bytes > self._data_bytes_max(is_full=self.head.full)
+
+    def update_alarm(self) -> None:
+        """Raise or clear the store's own NOSPACE alarm."""
+        self.head.set_full(full=self.is_full)
+
+    def admit(self) -> bool:
+        """Whether the write that was just made may stay. If not, the caller must undo it.
+
+        This raises NOSPACE if the data is too large. After the undo, call `refuse`.
+        """
+        self.update_alarm()
+        return not self.head.refuses_writes and self.free_bytes >= 0
+
+    def refuse(self, *, full: bool) -> None:
+        """Keep the alarm that an undone write has raised, unless the store is far from full.
+
+        One very large write must not stop the writes of others.
+        """
+        self.head.set_full(full=full)
+        self.update_alarm()
+
+    def resize_machine(self, before_bytes: int, added_bytes: int) -> bool:
+        """Count a command of a user's machine. Returns False if the caller must undo it."""
+        self.head.set_machine_sizes(before_bytes + added_bytes)
+        if self.admit() or added_bytes <= 0:
+            return True
+        self.head.set_machine_sizes(before_bytes)
+        self.refuse(full=self.head.full)
+        return False
+
+    @property
+    def alarms(self) -> tuple[str, ...]:
+        """The alarms that the next write would meet. An idle store may have a new quota."""
+        return structs.replace(self.head, full=self.is_full).alarms
+
+    def view(self) -> StoreView:
+        """The figures for a member's status."""
+        return StoreView(
+            size_bytes=self.size_bytes,
+            data_bytes=self.data_bytes,
+            quota_bytes=self.quota_bytes,
+            full="NOSPACE" in self.alarms,
+            compact_revision=max(0, self.head.compacted),
+        )
+
+    def _data_bytes_max(self, *, is_full: bool) -> int:
+        return self.quota_bytes * (RECOVERED_SIXTEENTHS if is_full else FULL_SIXTEENTHS) // 16

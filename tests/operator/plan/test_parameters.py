@@ -1,0 +1,51 @@
+"""The quota and the schedule of compactions, from the resource to an epoch's parameters."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dwcp.wire.records import Parameters
+from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.plan.parameters import parameter_changes, parameters_of
+from dwcp_operator.resource.cluster import ClusterSpec
+
+MIB, GIB = 2**20, 2**30
+
+
+def spec(**fields: Any) -> ClusterSpec:
+    return ClusterSpec.model_validate(fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, (256 * MIB, 3_600_000, 0)),
+        ({"storage": {"size": "100Gi"}}, (8 * GIB, 3_600_000, 0)),
+        ({"logRetention": "512Mi"}, (128 * MIB, 3_600_000, 0)),
+        ({"quota": "100Mi", "compaction": {"age": "5m"}}, (100 * MIB, 300_000, 0)),
+        ({"compaction": {"age": "0s"}}, (256 * MIB, 0, 0)),
+        ({"compaction": {"revisions": 1000}}, (256 * MIB, 0, 1000)),
+    ],
+)
+def test_the_spec_decides_quota_and_schedule(
+    fields: dict[str, Any], expected: tuple[int, int, int]
+) -> None:
+    wanted = parameters_of(spec(**fields))
+    assert (wanted.quota_bytes, wanted.keep_ms, wanted.keep_revisions) == expected
+    assert bool(list(parameter_changes(parameters_of(spec()), wanted))) == bool(fields)
+
+
+def test_the_quota_rises_only_when_all_volumes_have_grown() -> None:
+    def quota_bytes(wanted: ClusterSpec, **last: Any) -> int:
+        grown = MemberObserved(name="demo-0", volume_bytes=2 * GIB)
+        members = (grown, MemberObserved(name="demo-1", **last))
+        return parameters_of(wanted, Parameters(quota_bytes=256 * MIB), members).quota_bytes
+
+    larger = spec(storage={"size": "2Gi"})
+    assert quota_bytes(larger, volume_bytes=GIB) == 256 * MIB
+    assert quota_bytes(larger, volume_bytes=2 * GIB, growing=True) == 256 * MIB
+    assert quota_bytes(larger, volume_bytes=2 * GIB) == 512 * MIB
+    assert quota_bytes(larger) == 512 * MIB, "a local member has no volume to wait for"
+    assert quota_bytes(spec(storage={"size": "2Gi"}, quota="64Mi"), volume_bytes=GIB) == 64 * MIB

@@ -1,0 +1,117 @@
+"""Automatic compaction: by age, by revisions, and for room."""
+
+from __future__ import annotations
+
+import pytest
+
+from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
+from dwcp_replica.store import Store
+from dwcp_replica.store.kv import mvcc
+from dwcp_replica.store.kv.compaction import EVENTS_PER_SLICE, MARKS_MAX, STEPS
+from support.store.small_store import MIB, SmallStore
+
+PUT = PutRequest(b"k", b"v")
+MINUTE_MS = 60_000
+
+
+def test_by_default_the_history_of_the_last_hour_is_kept() -> None:
+    log, revisions = SmallStore(), []
+    for minute in range(200):
+        log.run(PUT)
+        revisions.append(log.store.revision)
+        assert log.compacted <= (revisions[minute - 60] if minute >= 60 else -1)
+        assert log.compacted >= (revisions[minute - 66] if minute >= 66 else -1)
+        assert len(log.quota.head.marks) <= STEPS + 1
+        log.stamp_ms += MINUTE_MS
+
+
+def test_an_idle_store_compacts_by_age_and_then_asks_for_no_more_entries() -> None:
+    log = SmallStore(keep_ms=MINUTE_MS)
+    log.run(*[PUT] * 1000)
+    for _ in range(4):
+        log.stamp_ms += MINUTE_MS // 3
+        assert log.compacted == -1
+        log.apply()
+    assert log.compacted == log.store.revision == 1001
+    assert log.settle() == 1000 // EVENTS_PER_SLICE
+    assert log.quota.history_bytes < 300
+
+
+def test_changing_the_age_again_and_again_leaves_few_marks() -> None:
+    log = SmallStore()
+    for step in range(1, 100):
+        log.change(keep_ms=int(16_000 * 1.07**step) if step < 70 else 1000)
+        log.stamp_ms += int(1001 * 1.07 ** min(step, 70))
+        log.run(PUT)
+        assert len(log.quota.head.marks) <= MARKS_MAX
+    assert log.compacted >= log.store.revision - 3
+
+
+def test_a_number_of_revisions_is_kept() -> None:
+    log = SmallStore(keep_ms=0, keep_revisions=64)
+    for _ in range(200):
+        log.run(PUT)
+        log.apply()
+        kept = log.store.revision - max(1, log.compacted)
+        assert min(64, log.store.revision - 1) <= kept <= 64 + 64 // STEPS
+
+
+def test_without_a_schedule_only_a_client_compacts() -> None:
+    log = SmallStore(keep_ms=0)
+    for _ in range(10):
+        log.run(PUT)
+        log.stamp_ms += 50 * MINUTE_MS
+    assert (log.compacted, log.quota.head.marks) == (-1, ())
+    log.run(CompactionRequest(5))
+    assert log.compacted == 5
+
+
+def test_overwrites_never_fill_the_store_and_most_of_the_room_holds_history() -> None:
+    """Large values follow small ones, so that each must push out thousands of events."""
+    log = SmallStore(quota_bytes=MIB, keep_ms=0)
+    small = [PutRequest(b"%d" % (i % 7)) for i in range(2000)]
+    large = [PutRequest(b"%d" % i, bytes(100_000)) for i in range(3)]
+    for request in [small] * 8 + [large] * 10 + [small] * 2:
+        assert log.run(*request) == (PutResponse(),) * len(request)
+        assert log.quota.size_bytes <= MIB
+        assert log.compacted < 0 or log.quota.size_bytes > 0.55 * MIB
+    assert log.compacted > 16_000
+
+
+def test_one_entry_deletes_a_limited_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mvcc, "SLICE_BYTES_MAX", 100_000)
+    log = SmallStore()
+    log.run(*[PutRequest(b"k", bytes(10_000))] * 101)
+    log.run(CompactionRequest(log.store.revision))
+    assert log.settle() >= 10
+
+
+def test_a_smaller_quota_trims_the_history_without_requests() -> None:
+    log = SmallStore()
+    log.run(*[PutRequest(b"k", bytes(1000))] * 1400)
+    log.change(quota_bytes=MIB // 4)
+    assert not log.store.has_garbage, "members that enter the epoch later would disagree"
+    assert log.run(PUT) == (PutResponse(),)
+    assert log.settle() > 0
+    assert MIB // 8 < log.quota.size_bytes < MIB // 4
+
+
+def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() -> None:
+    log = SmallStore()
+    log.run(*(PutRequest(b"%d" % i) for i in range(2000)))
+    log.change(quota_bytes=MIB // 4)
+    log.run(DeleteRangeRequest(b"\0", b"\0"))
+    log.settle()
+    assert log.quota.size_bytes < MIB // 4
+    assert log.run(PUT) == (PutResponse(),)
+
+
+def test_a_restarted_member_compacts_at_the_same_places() -> None:
+    steady, restarted = (SmallStore(quota_bytes=60_000, keep_ms=MINUTE_MS) for _ in range(2))
+    for step in range(60):
+        for log in (steady, restarted):
+            log.stamp_ms += 5000
+            log.run(PutRequest(b"k", bytes(8000 if step > 30 else 0)))
+        assert restarted.store.digest() == steady.store.digest()
+        restarted.store = Store(restarted.genesis, records=restarted.store.storage)
+    assert steady.compacted > 50

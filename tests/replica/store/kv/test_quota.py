@@ -1,0 +1,208 @@
+"""The quota: what counts, what a full store refuses, and how it recovers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, starmap
+from typing import Any
+
+import pytest
+from hypothesis import given
+
+from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
+from dwcp.wire.members.leases import LeaseVote
+from dwcp.wire.operations import (
+    Access,
+    AccessSetRequest,
+    AlarmRequest,
+    Command,
+    CommandResult,
+    CompactionRequest,
+    DeleteRangeRequest,
+    Failure,
+    Grant,
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    StatusRequest,
+    TxnRequest,
+)
+from dwcp_replica.store import failures
+from dwcp_replica.store.kv.quota import REQUEST_BYTES
+from dwcp_replica.store.layout import HISTORY, record_bytes
+from dwcp_replica.store.machine import Moment, Piece, RecordsMachine
+from support.store.driver import ALICE, BOB, GENESIS
+from support.store.key_store import START_MS, STEPS, make, run
+from support.store.lease_clock import pass_time
+from support.store.small_store import MIB, SmallStore
+
+QUOTA_BYTES = 200_000
+PUT = PutRequest(b"k")
+
+
+def fill(log: SmallStore, write: Callable[[int], object]) -> int:
+    """Write until the store refuses. Returns the number of writes that it took."""
+    for first in range(0, 20_000, 50):
+        results = log.run(*map(write, range(first, first + 50)))
+        if failures.NO_SPACE in results:
+            return first + int(results.index(failures.NO_SPACE))
+    raise AssertionError("the store never became full")
+
+
+def full_store() -> SmallStore:
+    log = SmallStore(quota_bytes=QUOTA_BYTES)
+    log.run(LeaseGrantRequest(60, 1))
+    fill(log, lambda i: PutRequest(b"%03d" % i, bytes(1000)))
+    return log
+
+
+@given(STEPS)
+def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
+    (store, records), now_ms = make(), START_MS
+    for step in steps:
+        if isinstance(step, int):
+            pass_time(store, now_ms := now_ms + step)
+        elif not store.put_run([step], 0, b""):
+            run(store, step)
+    history = [record for record in records.scan(b"") if record[0].startswith(HISTORY)]
+    assert store.quota.size_bytes == sum(starmap(record_bytes, records.scan(b"")))
+    assert store.quota.history_bytes == sum(starmap(record_bytes, history))
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda i: PutRequest(b"%d" % i),
+        lambda i: PutRequest(b"%464d" % i, lease=1),
+        lambda i: TxnRequest(success=(PutRequest(b"a%d" % i), PutRequest(b"b%d" % i))),
+        lambda _: LeaseGrantRequest(60),
+    ],
+    ids=["tiny keys", "long keys with a lease", "transactions", "leases"],
+)
+def test_records_and_trie_fit_the_quota_also_while_everything_is_deleted(
+    write: Callable[[int], object],
+) -> None:
+    log = SmallStore(quota_bytes=QUOTA_BYTES)
+
+    def real_bytes() -> int:
+        # A leaf of the trie has two hashes, a length and the key of each record.
+        return sum(2 * len(key) + len(value) + 66 for key, value in log.store.records())
+
+    log.run(LeaseGrantRequest(60, 1))
+    fill(log, write)
+    assert QUOTA_BYTES // 4 < real_bytes() <= QUOTA_BYTES
+    log.run(DeleteRangeRequest(b"\0", b"\0"))
+    assert real_bytes() <= QUOTA_BYTES
+
+
+def test_a_full_store_refuses_only_what_adds_data() -> None:
+    log = full_store()
+    for refused in (PUT, TxnRequest(success=(PUT,)), LeaseGrantRequest(60)):
+        assert log.run(refused) == (failures.NO_SPACE,)
+    for served in (
+        RangeRequest(b"000"),
+        DeleteRangeRequest(b"000"),
+        TxnRequest(success=(DeleteRangeRequest(b"001"), RangeRequest(b"002"))),
+        LeaseKeepAliveRequest(1),
+        LeaseRevokeRequest(1),
+        CompactionRequest(log.store.revision),
+        AccessSetRequest(BOB.public_key, Access(grants=(Grant(b"k", read=True),))),
+        AccountsSetRequest(AccountsResponse().version, enabled=False, data=bytes(QUOTA_BYTES)),
+    ):
+        assert not isinstance(log.run(served)[0], Failure), served
+    assert log.open(BOB)
+    assert log.run(AlarmRequest())[0].alarms == ("NOSPACE",)
+    assert log.quota.view().full
+
+
+def test_a_full_store_recovers_when_keys_are_deleted() -> None:
+    log = full_store()
+    log.run(DeleteRangeRequest(b"000"))
+    assert log.run(PUT) == (failures.NO_SPACE,), "or the alarm would come and go with each write"
+    assert log.run(DeleteRangeRequest(b"000", b"020"), PUT)[1] == PutResponse()
+    assert log.run(StatusRequest())[0].alarms == ()
+
+
+def test_the_alarm_follows_a_new_quota_and_a_read_changes_no_state() -> None:
+    log = full_store()
+    for quota_bytes, is_full in ((2 * QUOTA_BYTES, False), (QUOTA_BYTES // 2, True)):
+        before = log.store.digest()
+        log.change(quota_bytes=quota_bytes)
+        log.store.read(ALICE.public_key, (TxnRequest(success=(RangeRequest(b"k"),)),))
+        assert (log.quota.view().full, log.store.digest()) == (is_full, before)
+        assert (log.run(PUT) == (failures.NO_SPACE,)) == is_full
+
+
+def test_one_write_that_is_too_large_does_not_stop_the_others() -> None:
+    log = SmallStore(quota_bytes=QUOTA_BYTES)
+    assert log.run(PutRequest(b"k", bytes(QUOTA_BYTES)), PUT) == (failures.NO_SPACE, PutResponse())
+
+
+def test_a_request_cannot_copy_values_far_beyond_the_quota() -> None:
+    log = SmallStore(quota_bytes=2 * MIB)
+    log.run(PutRequest(b"k", bytes(MIB)))
+    results = log.run(*[PutRequest(b"k", ignore_value=True)] * 15)
+    assert results.count(PutResponse()) <= 1 + REQUEST_BYTES // MIB
+    assert log.quota.size_bytes <= 2 * MIB
+    assert log.run(PUT) == (PutResponse(),)
+
+
+def test_the_votes_of_a_member_do_not_count() -> None:
+    log = SmallStore()
+    log.run(LeaseGrantRequest(60, 1))
+    keys, before = log.store.key_store, log.quota.size_bytes
+    keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, (1,)))
+    assert (lease := keys.leases.get(1)) is not None
+    assert (len(lease.votes), log.quota.size_bytes) == (1, before)
+
+
+def test_permissions_have_a_limit_of_their_own() -> None:
+    log, large = SmallStore(), Access(grants=(Grant(bytes(MIB - 1000)),))
+    results = [log.run(AccessSetRequest(bytes([i]) * 32, large))[0] for i in range(5)]
+    assert results.index(failures.ACCESS_TOO_LARGE) == 4
+    assert log.quota.size_bytes <= 4 * MIB
+
+
+class InRecords(RecordsMachine):
+    """Stores each command. An empty one deletes them all."""
+
+    def apply(self, command: bytes, moment: Moment) -> bytes:
+        if command:
+            self.records.set(command[:8], command)
+        else:
+            self.restore(())
+        return b""
+
+
+class InMemory:
+    """The same machine, with its state in an attribute."""
+
+    def __init__(self) -> None:
+        self.pieces: dict[bytes, bytes] = {}
+
+    def apply(self, command: bytes, moment: Moment) -> bytes:
+        self.pieces = self.pieces | {command[:8]: command} if command else {}
+        return b""
+
+    def snapshot(self) -> Iterator[Piece]:
+        return iter(self.pieces.items())
+
+    def restore(self, pieces: Iterable[Piece]) -> None:
+        self.pieces = dict(pieces)
+
+    def digest(self) -> bytes:
+        return len(self.pieces).to_bytes(32, "big")
+
+
+@pytest.mark.parametrize("kind", [InRecords, InMemory])
+def test_a_users_machine_shares_the_quota(kind: Any) -> None:
+    machine, numbers = kind(), count()
+    log = SmallStore(machine, quota_bytes=MIB)
+    taken = fill(log, lambda _: Command((b"%8d" % next(numbers)).ljust(10_000)))
+    assert 90 < taken < 110
+    assert len(list(machine.snapshot())) == taken
+    assert log.run(PUT) == (failures.NO_SPACE,)
+    assert log.run(Command(b""), PUT) == (CommandResult(b""), PutResponse())

@@ -1,0 +1,53 @@
+"""A Store with a small quota or a schedule of compactions, and one client that uses it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from dwcp.wire.records import Parameters
+from dwcp_replica.store import Store
+from dwcp_replica.store.kv.quota import Quota
+from dwcp_replica.store.machine import StateMachine
+from dwcp_sim.world.process import reraise
+from support.store.driver import GENESIS, Driver, envelope, results_of
+
+MIB = 1024**2
+
+
+class SmallStore(Driver):
+    def __init__(self, machine: StateMachine | None = None, **parameters: Any) -> None:
+        super().__init__()
+        self.genesis = replace(GENESIS, parameters=Parameters(**parameters))
+        self.store = Store(self.genesis, machine=machine)
+        self.store.on_error(reraise)
+        self._session, self._sequence = self.open(), 0
+
+    @property
+    def quota(self) -> Quota:
+        return self.store.key_store.quota
+
+    @property
+    def compacted(self) -> int:
+        return self.store.key_store.keys.head.compacted
+
+    def run(self, *operations: Any) -> Any:
+        """Execute one request in an entry of its own, and return its results."""
+        self._sequence += 1
+        request = envelope(self._session, self._sequence, *operations, acked=self._sequence - 1)
+        return results_of(self.one(request))
+
+    def change(self, **parameters: Any) -> None:
+        """Begin an epoch with other parameters."""
+        record = self.store.record
+        changed = replace(record.parameters, **parameters)
+        self.store.enter(replace(record, epoch=record.epoch + 1, parameters=changed))
+
+    def settle(self) -> int:
+        """Add the empty entries that the store asks for, as a leader does. Returns their number."""
+        for count in range(1000):
+            if not self.store.has_garbage:
+                return count
+            self.apply()
+        raise AssertionError("the store asks for entries without end")
