@@ -23,6 +23,11 @@ revision. A client that lost the answer thus learns at once that the request was
 repeat reads under a new sequence number. Unrelated callers share a request, so an answer with
 writes first loses only its large results.
 
+*Budget.* A full store still accepts sessions, so they have a budget beside the quota: an eighth of
+it. One half is for the answers of all sessions. Beyond it, the client that keeps the most loses
+answers. The other half limits the number of sessions, and a quarter of that is reserved, in equal
+parts for each client.
+
 *Expiry.* A session expires after `idle_ms` of agreed time without a new request. Refused and
 repeated requests do not count as activity.
 """
@@ -30,7 +35,7 @@ repeated requests do not count as activity.
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
@@ -43,10 +48,15 @@ from dwcp._session.outcomes import writes
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import EnvelopeBody, decode_results
 from dwcp.wire.operations import Dropped, Failure, OpenSession
+from dwcp.wire.records import EpochRecord
 from dwcp_replica.store.records import Reading
 
 SHORT_SHARE: Final = 8
 """A shortened answer keeps at most this fraction of a session's limit."""
+
+BUDGET_BYTES_MIN: Final = 8 * 1024**2
+RECORD_BYTES: Final = 200
+"""The stored size of an answer without its results. A session takes twice as much."""
 
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
@@ -176,7 +186,13 @@ class Sessions:
         self._before: dict[int, tuple[Session, bool] | None] = {}
         """The sessions that changed since `mark`, as they were, and whether they were closed."""
         self._number_before = 1
+        self._half_budget_bytes, self._clients = BUDGET_BYTES_MIN // 2, 1
         self._clear()
+
+    def enter(self, record: EpochRecord) -> None:
+        """Start an epoch: its quota and its clients determine the budget."""
+        self._half_budget_bytes = max(record.parameters.quota_bytes // 8, BUDGET_BYTES_MIN) // 2
+        self._clients = max(1, len(record.clients))
 
     def _clear(self) -> None:
         self._open: OrderedDict[int, Session] = OrderedDict()
@@ -187,6 +203,7 @@ class Sessions:
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
         self._open_count: dict[bytes, int] = {}
         self._closed_count: dict[bytes, int] = {}
+        self._kept_bytes = 0
 
     def mark(self) -> None:
         """Set the point to which `undo` goes back."""
@@ -270,11 +287,26 @@ class Sessions:
                 f"this client closed {limits.closed_per_client} sessions within minutes, "
                 "which is the limit: keep a session open and send many envelopes in it"
             )
+        elif not self._has_room(client):
+            advice = (
+                "the cluster has no room for more sessions of this client: close some, keep one "
+                "open instead of opening many, or raise the quota"
+            )
         else:
             return None
         return Refused(
             RefusalReason.TOO_MANY_SESSIONS, Failure(Code.RESOURCE_EXHAUSTED, advice), final=False
         )
+
+    def _has_room(self, client: bytes) -> bool:
+        """True if the shared part of the budget, or the client's reserve, is not used up."""
+        open_bytes = (2 + self._limits.window) * RECORD_BYTES
+        closed_bytes = 2 * RECORD_BYTES + self._limits.closing_reply_bytes
+        all_bytes = len(self._open) * open_bytes + len(self._closed) * closed_bytes
+        own_bytes = self._open_count.get(client, 0) * open_bytes
+        own_bytes += self._closed_count.get(client, 0) * closed_bytes
+        reserved_bytes = self._half_budget_bytes // 4
+        return all_bytes < 3 * reserved_bytes or own_bytes * self._clients < reserved_bytes
 
     def _judge_gone(self, client: bytes, body: EnvelopeBody, request: bytes) -> Answered | Refused:
         closed = self._closed.get(body.session)
@@ -343,9 +375,10 @@ class Sessions:
         if len(reply.results) > self._limits.reply_bytes:
             reply = self._shortened(reply)
         session.replies[body.sequence] = reply
-        session.kept_bytes += len(reply.results or b"")
+        self._add_kept(session, len(reply.results or b""))
         self._changed[_reply_key(session.number, body.sequence)] = None
-        self._limit_reply_bytes(session)
+        self._limit_reply_bytes(session, self._limits.reply_bytes)
+        self._limit_all_replies()
         session.active_ms = stamp_ms
         self._open.move_to_end(session.number)
         self._touch(session)
@@ -380,22 +413,40 @@ class Sessions:
 
     def _drop_reply(self, session: Session, sequence: int) -> None:
         reply = session.replies.pop(sequence)
-        session.kept_bytes -= len(reply.results or b"")
+        self._add_kept(session, -len(reply.results or b""))
         self._changed[_reply_key(session.number, sequence)] = None
 
-    def _limit_reply_bytes(self, session: Session) -> None:
+    def _add_kept(self, session: Session, size_bytes: int) -> None:
+        session.kept_bytes += size_bytes
+        self._kept_bytes += size_bytes
+
+    def _limit_all_replies(self) -> None:
+        """While all answers are too large, halve the largest session of the largest client."""
+        while self._kept_bytes > self._half_budget_bytes:
+            by_client: Counter[bytes] = Counter()
+            for one in self._open.values():
+                by_client[one.client] += one.kept_bytes
+            # The order of `_open` is not the same after a restart, so the number breaks ties.
+            session = max(
+                self._open.values(),
+                key=lambda one: (by_client[one.client], one.kept_bytes, -one.number),
+            )
+            self._will_change(session)
+            self._limit_reply_bytes(session, session.kept_bytes // 2)
+
+    def _limit_reply_bytes(self, session: Session, bytes_max: int) -> None:
         """Shorten answers, then delete them, until the rest fits: reads first, the oldest first."""
-        if session.kept_bytes <= self._limits.reply_bytes:
+        if session.kept_bytes <= bytes_max:
             return
         replies = session.replies
         order = sorted(replies, key=lambda n: (not replies[n].read_only, replies[n].index, n))
         for shrink in (self._shortened, _emptied):
             for sequence in order:
-                if session.kept_bytes <= self._limits.reply_bytes:
+                if session.kept_bytes <= bytes_max:
                     return
                 before = replies[sequence]
                 after = replies[sequence] = shrink(before)
-                session.kept_bytes -= len(before.results or b"") - len(after.results or b"")
+                self._add_kept(session, len(after.results or b"") - len(before.results or b""))
                 self._changed[_reply_key(session.number, sequence)] = None
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
@@ -452,6 +503,7 @@ class Sessions:
             else:
                 self._open[session.number] = session
                 _add(self._open_count, session.client, 1)
+                self._kept_bytes += session.kept_bytes
 
     def _touch(self, session: Session) -> None:
         self._changed[_session_key(session.number)] = None

@@ -216,6 +216,7 @@ class Store:
         """Start an epoch. Its members and clients are valid for the following entries."""
         self.record = record
         self.modes.enter(record)
+        self._sessions.enter(record)
         self._keys.leases.enter(record)
         self._keys.set_parameters(record.parameters)
         clients = frozenset(client.key for client in record.clients)

@@ -30,11 +30,21 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
-from dwcp_replica.store import failures
+from dwcp_replica.store import Store, failures
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.layout import HISTORY, record_bytes
 from dwcp_replica.store.machine import Moment, Piece, RecordsMachine
-from support.store.driver import ALICE, BOB, GENESIS
+from dwcp_replica.store.sessions import BUDGET_BYTES_MIN
+from support.store.driver import (
+    ALICE,
+    BOB,
+    GENESIS,
+    REPLY,
+    SESSION,
+    envelope,
+    open_envelope,
+    results_of,
+)
 from support.store.key_store import START_MS, STEPS, make, run
 from support.store.lease_clock import pass_time
 from support.store.small_store import MIB, SmallStore
@@ -164,6 +174,36 @@ def test_permissions_have_a_limit_of_their_own() -> None:
     results = [log.run(AccessSetRequest(bytes([i]) * 32, large))[0] for i in range(5)]
     assert results.index(failures.ACCESS_TOO_LARGE) == 4
     assert log.quota.size_bytes <= 4 * MIB
+
+
+def session_bytes(log: SmallStore) -> int:
+    records = log.store.records()
+    return sum(record_bytes(*record) for record in records if record[0][:1] in (SESSION, REPLY))
+
+
+def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients() -> None:
+    log = SmallStore(quota_bytes=2 * MIB)
+    log.run(PutRequest(b"k", bytes(900_000)))
+    others = envelope(log.open(BOB), 1, RangeRequest(b"k"), signer=BOB)
+    answer = log.one(others).results
+    for number in range(12):
+        if number == 6:
+            log.store.digest()
+            log.store = Store(log.genesis, records=log.store.storage)
+        log.one(envelope(log.open(), 1, RangeRequest(b"k")))
+    assert BUDGET_BYTES_MIN // 4 < session_bytes(log) < BUDGET_BYTES_MIN // 2 + 10_000
+    assert log.one(others).results == answer
+
+
+def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
+    log = SmallStore(quota_bytes=MIB)
+    outcomes = log.apply(*(open_envelope(100 + n, log.stamp_ms) for n in range(255)))
+    assert "no room for more sessions" in str(results_of(outcomes[-1]))
+    before = session_bytes(log)
+    log.apply(*(envelope(2, sequence, RangeRequest(b"none")) for sequence in range(1, 65)))
+    sessions = sum("SessionOpened" in str(results_of(outcome)) for outcome in outcomes)
+    assert before + sessions * (session_bytes(log) - before) < BUDGET_BYTES_MIN // 2
+    assert log.open(BOB)
 
 
 class InRecords(RecordsMachine):
