@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from dwcp.wire.epochs import Records
 from dwcp.wire.records import (
@@ -21,11 +21,13 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, HandOver, Received
 from dwcp_replica.consensus.raft.state import RaftCore
+from dwcp_replica.store.layout import LEASE_BYTES
 from dwcp_sim import scenario as plan
 from dwcp_sim.checks.checker import Checker, Violation
 from dwcp_sim.clients.admin import Admin
 from dwcp_sim.clients.client import Call, SimClient
-from dwcp_sim.clients.leases import VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
+from dwcp_sim.clients.leases import IDS, VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
+from dwcp_sim.clients.workload import KEYS
 from dwcp_sim.liars.delivery_lies import Twin
 from dwcp_sim.liars.registry import FORGETFUL, FUTURE_FLOOD, LIARS, TWINS
 from dwcp_sim.scenario import FAULTS_MS, Scenario
@@ -36,6 +38,8 @@ from dwcp_sim.world.liar import Context, Liar
 from dwcp_sim.world.network import Link, Machine, World
 from dwcp_sim.world.reads import MemberReads
 
+KEY_BYTES: Final = 330
+"""More than a key adds to the store's size besides its value."""
 LIVENESS_MS: Final = 240_000
 """After the last fault, all answers must arrive within this virtual time."""
 MEMORY_EVERY_MS: Final = 150
@@ -181,6 +185,7 @@ class Simulation:
             clients=tuple(known),
             admin=clients[0].public_key,
             parameters=Parameters(
+                **self._store_parameters(),
                 checkpoint_interval=self.scenario.interval,
                 request_timeout_ms=self.scenario.timeout_ms,
                 fast_reads=self.scenario.fast_reads,
@@ -190,6 +195,18 @@ class Simulation:
             start_hash=start_hash(cluster_id),
             leader=0,
         )
+
+    def _store_parameters(self) -> dict[str, Any]:
+        scenario, small = self.scenario, self.scenario.store
+        if small is None:
+            return {}
+        data_bytes_max = len(KEYS) * (scenario.value_bytes_max + KEY_BYTES)
+        data_bytes_max += len(IDS) * 2 * LEASE_BYTES if scenario.leases else 0
+        return {
+            "quota_bytes": data_bytes_max * small.quota_percent // 100,
+            "keep_ms": small.keep_ms,
+            "keep_revisions": small.keep_revisions,
+        }
 
     def _host(self, me: int, signer: Signer, side: int) -> Host:
         return Host(
@@ -430,7 +447,12 @@ class Simulation:
         honest = self._honest()
         if len({host.store.applied_index for host in honest}) != 1:
             return False
-        return all(client.has_seen(honest[0].store.revision) for client in self.clients)
+        keys = honest[0].store.key_store.keys
+        # A compaction can add a revision without events, which no watch reports.
+        is_empty = keys.head.compacted == keys.revision and not any(
+            keys.events((keys.revision, 0), keys.revision + 1)
+        )
+        return all(client.has_seen(keys.revision - is_empty) for client in self.clients)
 
     def _leaving(self) -> list[Host]:
         """Honest members that were removed and have not retired yet."""

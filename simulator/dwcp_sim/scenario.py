@@ -228,6 +228,19 @@ SWITCHES_SHARE: Final = 0.4
 """The share of runs in which the protocol is changed at least once."""
 
 
+SMALL_STORES_SHARE: Final = 0.2
+"""The share of runs with a small quota, and perhaps a short history."""
+
+
+@dataclass(frozen=True, slots=True)
+class SmallStore:
+    """A quota in percent of the most data that a run can have, and a schedule of compactions."""
+
+    quota_percent: int
+    keep_ms: int = 0
+    keep_revisions: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """The description of one run."""
@@ -268,6 +281,8 @@ class Scenario:
     """The maximum mean time of the second half of the operations. None: no limit."""
     leases: bool = False
     """One more client grants and renews leases (clients/leases.py)."""
+    store: SmallStore | None = None
+    """None: the default quota and schedule, which no run reaches."""
 
     @property
     def faulty(self) -> frozenset[int]:
@@ -344,6 +359,7 @@ def derive(
         quiet=_quiet(Random(f"{seed}/quiet")),
         watching=Random(f"{seed}/watching").random() < WATCHES_SHARE,
         leases=Random(f"{seed}/leases").random() < LEASES_SHARE,
+        store=_small_store(Random(f"{seed}/store")),
     )
 
 
@@ -356,7 +372,9 @@ def short(seed: int) -> Scenario:
     """A short run: 4 members with PBFT, and a single fault."""
     scenario = derive(seed, 4, protocol="pbft")
     faults = scenario.faults[:1]
-    return replace(scenario, liars={}, faults=faults, quiet=(0, 0), watching=False, leases=False)
+    return replace(
+        scenario, liars={}, faults=faults, quiet=(0, 0), watching=False, leases=False, store=None
+    )
 
 
 def fault_free(seed: int, n: int, operations: int, protocol: Protocol) -> Scenario:
@@ -371,6 +389,7 @@ def fault_free(seed: int, n: int, operations: int, protocol: Protocol) -> Scenar
         faults=(),
         real=False,
         reads_ask_all=False,
+        store=None,
     )
 
 
@@ -462,6 +481,12 @@ def _interrupted(rng: Random, n: int) -> tuple[Fault, ...]:
         Lose(last, at_ms, 1000, "Fetch"),
         Interrupt(last, at_ms, 1500),
     )
+
+
+def _small_store(rng: Random) -> SmallStore | None:
+    if rng.random() >= SMALL_STORES_SHARE:
+        return None
+    return SmallStore(rng.choice((30, 60, 110)), *rng.choice(((0, 0), (200, 0), (0, 3))))
 
 
 def _quiet(rng: Random) -> tuple[int, int]:

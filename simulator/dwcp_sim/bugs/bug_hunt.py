@@ -17,7 +17,7 @@ from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore
 from dwcp_sim.explore.search import Bound
 from dwcp_sim.page import between, rewritten
-from dwcp_sim.scenario import Fault, Scenario, derive
+from dwcp_sim.scenario import Fault, Scenario, SmallStore, derive
 from dwcp_sim.world.network import Link
 
 
@@ -72,6 +72,7 @@ class Setting:
     clients: int | None = None
     think_ms: int | None = None
     leases: bool = False
+    store: SmallStore | None = None
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -100,6 +101,7 @@ class Setting:
             changes_max=self.changes_max,
             quiet=self.quiet,
             leases=self.leases,
+            store=self.store,
             answer_ms_max=self.answer_ms_max,
             late_answers_ms_max=self.late_answers_ms_max,
         )

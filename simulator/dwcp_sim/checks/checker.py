@@ -49,6 +49,7 @@ from dwcp_sim.checks.key_histories import key_histories
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.memory import KEPT_BYTES_MAX, kept_bytes
 from dwcp_sim.checks.promises import Promises
+from dwcp_sim.checks.quota import quota_fault
 from dwcp_sim.clients.client import Call
 from dwcp_sim.clients.leases import LeaseTimes
 from dwcp_sim.clients.watcher import Watcher
@@ -76,7 +77,7 @@ class Checker:
         self.leaders: set[tuple[int, int]] = set()
         """The (epoch, view) of each leader, except the first one of each epoch."""
         self.leases = LeaseTimes(max(machine.drift for machine in scenario.machines))
-        self._has_leases = scenario.leases
+        self._scenario = scenario
         self._liars = frozenset(scenario.liars)
         self._faulty = scenario.faulty if scenario.trust == "Byzantine" else frozenset[int]()
         self._interval = scenario.interval
@@ -242,8 +243,10 @@ class Checker:
             self._check_final(host, index, hash_, self._epoch_of(index))
             self._check_executed_once(host, index, outcomes)
             self._check_member_share(host, outcomes)
-            if self._has_leases and (fault := self.leases.executed(host)) is not None:
+            if self._scenario.leases and (fault := self.leases.executed(host)) is not None:
                 self._fail(host, f"lease: {fault}")
+            if (fault := quota_fault(self._scenario, host.store, outcomes)) is not None:
+                self._fail(host, f"quota: {fault}")
         if self.chain.setdefault(index, hash_) != hash_:
             self._fail(host, f"agreement: executed another entry than others at {index}")
         self._check_epoch_start(host, index)
@@ -410,6 +413,8 @@ class Checker:
                 continue
             assert isinstance(call.operation, RangeRequest), "only reads skip the log"
             revision = call.outcome.revision
+            if self._scenario.store is not None and revision < store.key_store.keys.head.compacted:
+                continue  # only the search for a linearization checks it
             then = structs.replace(call.operation, revision=revision, serializable=False)
             expected = (
                 decode_results(store.read(b"", (then,))[1]) if revision <= store.revision else ()

@@ -12,6 +12,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     RangeResponse,
 )
+from dwcp_replica.store import failures
 from dwcp_sim.clients.client import Call
 from dwcp_sim.clients.workload import KEYS
 from dwcp_torture.linearizability import Operation
@@ -52,6 +53,8 @@ def _actions(call: Call) -> list[tuple[bytes, tuple[str, Hashable]]]:
 def _action(call: Call) -> tuple[str, Hashable] | None:
     answered = isinstance(call.outcome, Answered)
     match call.operation:
+        case PutRequest() if answered and _response(call) == failures.NO_SPACE:
+            return None
         case PutRequest(value=value):
             return ("put", value)
         case RangeRequest() if answered:

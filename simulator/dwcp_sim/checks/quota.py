@@ -1,0 +1,28 @@
+"""Checks the quota and automatic compaction, on the state after each entry."""
+
+from __future__ import annotations
+
+from dwcp.wire.envelope import decode_results
+from dwcp_replica.consensus.coverage import sometimes
+from dwcp_replica.store import failures
+from dwcp_replica.store.store import Outcome, Store
+from dwcp_sim.scenario import Scenario
+
+
+def quota_fault(scenario: Scenario, store: Store, outcomes: tuple[Outcome, ...]) -> str | None:
+    """What is wrong with the store's size or its compactions, or None."""
+    limits, view = scenario.store, store.key_store.quota.view()
+    is_refused = any(failures.NO_SPACE in decode_results(one.results) for one in outcomes)
+    if limits is None:
+        # No run lasts as long as the default age, whatever clocks and lying leaders say.
+        is_early = view.compact_revision > 0 and not scenario.watching
+        return f"compacted revision {view.compact_revision} for no reason" if is_early else None
+    if is_refused:
+        sometimes("a full store refused a write")
+    if view.compact_revision and not scenario.watching:
+        sometimes("the store compacted itself")
+    if is_refused and limits.quota_percent > 100:
+        return "refused a write although all keys fit the quota"
+    if view.size_bytes > view.quota_bytes and not store.has_garbage:
+        return f"the store has {view.size_bytes} bytes, above its quota of {view.quota_bytes}"
+    return None
