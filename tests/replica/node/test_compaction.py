@@ -1,0 +1,52 @@
+"""Automatic compaction among real replicas: only time that has passed makes history old."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dwcp import Client
+from dwcp.wire.records import Parameters, Protocol
+from support.replica.harness import Tasks
+
+DAY_MS = 86_400_000
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compaction(
+    tmp_path: Path, protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Tasks(tmp_path) as cluster:
+        cluster.operator.protocol = protocol
+        await cluster.bootstrap(Parameters(request_timeout_ms=500))
+        liar: Any = cluster.running[cluster.places[0].name].running
+        honest: Any = cluster.running[cluster.places[1].name].running
+        async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            for _ in range(2):
+                await client.put("k", "old")
+            assert honest.store.key_store.keys.head.marks, "an hour from now, they are compacted"
+            time_ns = time.time_ns
+            monkeypatch.setattr(time, "time_ns", lambda: time_ns() + DAY_MS * 10**6)
+            monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+            await client.put("k", "after the jump")
+            assert liar.engine.status.primary == 0, "the liar leads"
+            clock = liar.engine._core._core.clock
+            clock.start(clock.ms + DAY_MS)
+            for _ in range(3):
+                await client.put("k", "after the lie", timeout_ms=30_000)
+            assert (await client.store_status()).status.compact_revision == 0
+
+
+async def test_history_is_compacted_when_it_is_old(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        await cluster.bootstrap(Parameters(keep_ms=300))
+        async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            async with asyncio.timeout(20):
+                while not (await client.store_status()).status.compact_revision:
+                    await client.put("k", "v")
