@@ -30,6 +30,9 @@ export function health(seen: Overview): Banner {
       next: "Bring members back. No data is lost.",
     };
   }
+  if (seen.agreed.store?.full) {
+    return { tone: "bad", title: "The store is full", message: `Reads and deletes go on: ${votes}.`, next: "Delete keys, or raise the quota." };
+  }
   const more = spare <= 0 ? "No other member may fail." : `${plural(spare, missing > 0 ? "more member" : "member")} may fail.`;
   if (liars.length > 0) {
     return { tone: "bad", title: "A member has lied", message: `${votes}. ${more}`, next: "See the evidence." };
@@ -51,6 +54,16 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "warn",
     title: "A member has lost its disk",
     next: "Nothing to do while a quorum votes: a new member takes this one’s place.",
+  },
+  "Available False StoreFull": {
+    tone: "bad",
+    title: "The store is full",
+    next: "Delete keys, or raise the quota. Writes then resume by themselves.",
+  },
+  "StoreFull False NearlyFull": {
+    tone: "warn",
+    title: "The store is nearly full",
+    next: "At 94% of the quota, the store refuses writes.",
   },
   "Available False": {
     tone: "bad",

@@ -64,6 +64,15 @@ function Health({ update }: { update: Update }) {
           <dd class="number">{count(agreed.revision)}</dd>
           <dd class="why">log entry {count(agreed.finalIndex)}</dd>
         </div>
+        {agreed.store && (
+          <div>
+            <dt>Data</dt>
+            <dd class="number">{size(agreed.store.dataBytes)}</dd>
+            <dd class="why">
+              {Math.round((100 * agreed.store.dataBytes) / agreed.store.quotaBytes)}% of the quota of {size(agreed.store.quotaBytes)}
+            </dd>
+          </div>
+        )}
       </dl>
     </section>
   );

@@ -51,6 +51,7 @@ export interface Overview {
     commitMs: number | null;
     rttUs: number | null;
     convicted: Conviction[];
+    store: { sizeBytes: number; dataBytes: number; quotaBytes: number; full: boolean } | null;
   };
   members: Member[];
   links: Link[];
