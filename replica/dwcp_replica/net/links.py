@@ -14,6 +14,7 @@ import asyncio
 import random
 import secrets
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -121,6 +122,7 @@ class LinkMonitor:
         self._counters = counters
         self._settings = settings
         self._round = 0
+        self._lateness_us = deque([0], maxlen=PINGS_PER_ROUND + 1)
         self._neighbours: dict[int, _Neighbour] = {}
 
     @property
@@ -167,10 +169,16 @@ class LinkMonitor:
             )
             for _ in range(PINGS_PER_ROUND):
                 self._ping_all()
-                await asyncio.sleep(every_s / 2 / PINGS_PER_ROUND)
-            await asyncio.sleep(every_s * random.uniform(0.25, 0.75))  # noqa: S311 no secret
+                await self._sleep(every_s / 2 / PINGS_PER_ROUND)
+            await self._sleep(every_s * random.uniform(0.25, 0.75))  # noqa: S311 no secret
             self.end_round()
             after_round()
+
+    async def _sleep(self, seconds: float) -> None:
+        """Sleep, and note how late the event loop is. Pings wait for it in the same way."""
+        due_s = time.monotonic() + seconds
+        await asyncio.sleep(seconds)
+        self._lateness_us.append(int((time.monotonic() - due_s) * 1e6))
 
     def end_round(self) -> None:
         """Read kernel statistics, expire old measurements, and probe if needed."""
@@ -189,7 +197,7 @@ class LinkMonitor:
                 continue
             sample = self._connections.sample(member)
             if sample is not None:
-                neighbour.meter.tcp(sample)
+                neighbour.meter.tcp(sample, max(self._lateness_us))
             self._probe(member, neighbour)
 
     def take(self, sender: int, message: LinkMessage) -> None:
@@ -255,10 +263,11 @@ class LinkMonitor:
         neighbour.answered += 1
         took_us = (now_ns - ping.at_ns) // 1000
         if not ping.probe_bytes:
-            return neighbour.meter.ping(took_us)
+            return neighbour.meter.ping(took_us, max(self._lateness_us))
         rtt_us = neighbour.meter.link().rtt_us
         if rtt_us is not None and took_us > rtt_us:
-            neighbour.meter.probed(ping.probe_bytes * 8 * 1_000_000 // (took_us - rtt_us))
+            rate_bps = ping.probe_bytes * 8 * 1_000_000 // (took_us - rtt_us)
+            neighbour.meter.probed(rate_bps, max(self._lateness_us))
         return None
 
     # --- answering ------------------------------------------------------------------------------

@@ -10,6 +10,10 @@ A transfer can also be slow because the sender had nothing to send, or because t
 read. A rate therefore counts only if the kernel reports that neither was the case. A probe is
 always limited by the processes at both ends, too. It can prove that a link is fast, but not that it
 is slow.
+
+At full load, every ping waits for a processor or behind large messages. A sample that this can
+explain does not make the link look worse. Otherwise load alone would change the protocol or the
+leader. `late_us` is how late the measuring member's own timers have been recently.
 """
 
 from __future__ import annotations
@@ -28,6 +32,10 @@ RATES_MAX: Final = 3
 """A small number, so that a drop in bandwidth is noticed soon."""
 SEGMENTS_MIN: Final = 100
 """The minimum number of segments to estimate a loss of about one percent."""
+BUSY_US: Final = 10_000
+"""A member whose timers are later than this is busy."""
+WAITS_PER_PING: Final = 8
+"""How many turns of a busy event loop a ping and its answer may take."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,13 +67,17 @@ class Meter:
     _tcp: deque[TcpSample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     _rates_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
+    _blocked_us: int = 0
+    """For how long a full buffer held up the connection in the last round."""
 
-    def ping(self, rtt_us: int) -> None:
+    def ping(self, rtt_us: int, late_us: int = 0) -> None:
         """Add the round trip of a ping."""
         assert rtt_us >= 0, f"a round trip of {rtt_us} us"
-        self._pings_us.append(rtt_us)
+        known_us = min(self._pings_us, default=rtt_us)
+        load_us = self._blocked_us + (WAITS_PER_PING * late_us if late_us > BUSY_US else 0)
+        self._pings_us.append(min(rtt_us, known_us) if rtt_us <= known_us + load_us else rtt_us)
 
-    def tcp(self, sample: TcpSample) -> None:
+    def tcp(self, sample: TcpSample, late_us: int = 0) -> None:
         """Add the kernel's statistics. If a counter went back, this is a new connection."""
         last = self._tcp[-1] if self._tcp else None
         if last is not None and (
@@ -74,12 +86,14 @@ class Meter:
             self._tcp.clear()
             last = None
         self._tcp.append(sample)
-        if sample.rate_bps > 0 and _network_limited(sample, last):
+        self._blocked_us = 0 if last is None else max(0, sample.limited_us - last.limited_us)
+        if sample.rate_bps > 0 and late_us <= BUSY_US and _network_limited(sample, last):
             self._rates_bps.append(sample.rate_bps)
 
-    def probed(self, rate_bps: int) -> None:
+    def probed(self, rate_bps: int, late_us: int = 0) -> None:
         """Add the rate of a probe. The link can carry at least as much."""
-        self._probed_bps.append(rate_bps)
+        if late_us <= BUSY_US or rate_bps > max(self._probed_bps, default=0):
+            self._probed_bps.append(rate_bps)
 
     def lost(self) -> None:
         """The connection was closed: drop all samples."""

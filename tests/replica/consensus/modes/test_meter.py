@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.modes.meter import SAMPLES_MAX, Meter, TcpSample
+from dataclasses import replace
+
+from dwcp_replica.consensus.modes.meter import PINGS_MAX, RATES_MAX, SAMPLES_MAX, Meter, TcpSample
 from dwcp_replica.consensus.modes.reach import Link
 
 
@@ -84,3 +86,39 @@ def test_old_samples_expire_and_a_lost_connection_clears_all() -> None:
     assert meter.link() == Link(rtt_us=500, jitter_us=0, rate_bps=10**9)
     meter.lost()
     assert meter.link() == Link()
+
+
+def rtt_after(meter: Meter, rtt_us: int, late_us: int) -> int | None:
+    for _ in range(PINGS_MAX):
+        meter.ping(rtt_us, late_us)
+    return meter.link().rtt_us
+
+
+def test_a_busy_processor_is_not_taken_for_a_long_round_trip() -> None:
+    meter = Meter()
+    meter.ping(500)
+    assert rtt_after(meter, 150_000, late_us=50_000) == 500
+    assert rtt_after(meter, 900_000, late_us=50_000) == 900_000, "more than the load explains"
+    assert rtt_after(meter, 400, late_us=50_000) == 400
+    assert rtt_after(meter, 3_000, late_us=1_000) == 3_000, "an idle member believes its pings"
+
+
+def test_pings_that_wait_behind_large_messages_do_not_count() -> None:
+    meter = Meter()
+    meter.ping(500)
+    blocked = replace(tcp(), limited_us=2_000_000)
+    meter.tcp(tcp())
+    meter.tcp(blocked)
+    assert rtt_after(meter, 400_000, late_us=0) == 500
+    meter.tcp(blocked)
+    assert rtt_after(meter, 400_000, late_us=0) == 400_000
+
+
+def test_a_busy_processor_is_not_taken_for_a_narrow_link() -> None:
+    meter = Meter()
+    meter.probed(5_000)
+    for sent in range(RATES_MAX):
+        meter.probed(100, late_us=50_000)
+        meter.tcp(tcp(sent=sent, rate_bps=200, app_limited=False), late_us=50_000)
+    assert meter.link(enough_bps=1_000).rate_bps == 5_000
+    assert meter.link(enough_bps=10_000).rate_bps is None, "the kernel's rate was not taken"
