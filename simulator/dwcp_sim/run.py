@@ -85,6 +85,7 @@ class Simulation:
         self.scenario = scenario
         self.n = scenario.n
         self.world = World(self._rng("network"), steps_max=STEPS_MAX + 2500 * self.n**2)
+        self.world.connected = scenario.connected
         self.crashes = 0
         self.checker = Checker(scenario)
         self._keys = KeyRing(real=scenario.real)

@@ -19,6 +19,8 @@ from dwcp_sim.world.network import Link, Machine
 
 LEASES_SHARE: Final = 0.1
 """The share of runs with leases."""
+CONNECTED_SHARE: Final = 0.5
+"""The share of runs in which connections stay open. The others have more elections to check."""
 FAULTS_MS: Final = 2500
 """All faults begin before this virtual time. Afterwards, only the liars continue."""
 RAFT_SHARE: Final = 0.4
@@ -283,6 +285,8 @@ class Scenario:
     """One more client grants and renews leases (clients/leases.py)."""
     store: SmallStore | None = None
     """None: the default quota and schedule, which no run reaches."""
+    connected: bool = False
+    """Members see that a silent member's connection is open, and wait longer for it."""
 
     @property
     def faulty(self) -> frozenset[int]:
@@ -360,6 +364,7 @@ def derive(
         watching=Random(f"{seed}/watching").random() < WATCHES_SHARE,
         leases=Random(f"{seed}/leases").random() < LEASES_SHARE,
         store=_small_store(Random(f"{seed}/store")),
+        connected=Random(f"{seed}/connected").random() < CONNECTED_SHARE,
     )
 
 

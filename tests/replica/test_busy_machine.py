@@ -2,45 +2,29 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
+import asyncio
+import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import Protocol
+from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 BUSY_S = 5.0
 """How long the members must keep their leader."""
+STALL_S = 1.0
 PAUSE_S_MAX = 5.0
 
 
-@contextmanager
-def busy_processors() -> Iterator[None]:
-    """Keep every CPU busy."""
-    loops = [
-        subprocess.Popen([sys.executable, "-c", "while True: pass"])
-        for _ in range(os.cpu_count() or 1)
-    ]
-    try:
-        yield
-    finally:
-        for loop in loops:
-            loop.kill()
-            loop.wait()
-
-
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
-async def test_a_dead_primary_is_replaced_on_a_busy_machine(
+async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
     tmp_path: Path, protocol: Protocol, tell: Callable[[str], None]
 ) -> None:
     with Processes(tmp_path) as processes:
@@ -48,25 +32,39 @@ async def test_a_dead_primary_is_replaced_on_a_busy_machine(
             processes.start_all()
             operator = Operator(http, [processes.client])
             operator.protocol = protocol
-            genesis = await operator.bootstrap(processes.places)
-            (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
-            processes.client.save(tmp_path / "client.key")
-            async with Client.from_directory(tmp_path) as client:
+            operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
+            genesis = await operator.bootstrap(processes.places, Parameters())
+            async with Client.connect(genesis.record, processes.client) as client:
                 await client.put("key", "first")  # any election at the start is over
+                before = await http.status(processes.places[1])
+                leader = next(p for p in processes.places if p.name == before["primary"])
+                follower = next(p for p in processes.places if p is not leader)
                 with busy_processors():
-                    for _ in range(2):  # a Raft leader that stalls for 0.5 s is rightly replaced
-                        before = await http.status(processes.places[1])
-                        until_s = time.monotonic() + BUSY_S
-                        while time.monotonic() < until_s:
-                            await client.put("key", "value")
-                        status = await http.status(processes.places[1])
-                        if status["view"] == before["view"]:
-                            break
-                    assert status["view"] == before["view"], "a working leader was given up"
-                    leader = next(p for p in processes.places if p.name == status["primary"])
+                    processes.signal(leader, signal.SIGSTOP)
+                    loop = asyncio.get_running_loop()
+                    loop.call_later(STALL_S, processes.signal, leader, signal.SIGCONT)
+                    load = FullLoad(client)
+                    await load.run(BUSY_S)
+                    assert not load.errors
+                    for place in processes.places:
+                        status = await http.status(place)
+                        assert (status["epoch"], status["view"]) == (0, before["view"])
+                    assert await http.metric(leader, "dwcp_process_delay_seconds") > 0
                     processes.kill(leader)
                     killed_s = time.monotonic()
                     await client.put("key", "after")
                     pause_s = time.monotonic() - killed_s
+
+            async def has_changed() -> bool:
+                change = (await http.status(follower))["lastLeaderChange"]
+                return change is not None and change["view"] > before["view"]
+
+            await http.eventually(has_changed, what="the change is in the status")
+            status = await http.status(follower)
+            reason = status["lastLeaderChange"]["reason"]
+            assert reason in ("disconnected", "joined")
+            name = f'dwcp_leader_changes_total{{reason="{reason}"}}'
+            assert await http.metric(follower, name) == status["leaderChanges"][reason] > 0
+            assert '"leader-changed"' in processes.log(follower).read_text()
         tell(f"busy machine, {protocol}: {pause_s:.1f} s without a primary")
         assert pause_s < PAUSE_S_MAX

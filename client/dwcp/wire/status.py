@@ -18,6 +18,23 @@ from dwcp.wire.signing import Count
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
 """Why a member is suspected: it is proven to have lied, was never seen, has been silent for
 seconds, reports that it signs nothing, is in an old epoch, or is more than a checkpoint behind."""
+LeaderChangeReason = Literal[
+    "epoch",
+    "protocol",
+    "handover",
+    "resigned",
+    "restarted",
+    "disconnected",
+    "silent",
+    "timeout",
+    "slow",
+    "quorum-lost",
+    "equivocation",
+    "panic",
+    "readmit",
+    "joined",
+]
+"""Why a member began to follow another leader (docs/reference/switching.md)."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 
 
@@ -91,6 +108,17 @@ class SwitchView(Struct, frozen=True, rename="camel"):
     network: NetworkView
 
 
+class LeaderChange(Struct, frozen=True, rename="camel"):
+    """A new term, view or epoch, with the names of the leaders. `at_ms` is Unix time."""
+
+    before: str
+    after: str
+    reason: LeaderChangeReason
+    epoch: int
+    view: int
+    at_ms: int
+
+
 class ModesView(Struct, frozen=True, rename="camel"):
     """The mode that the members decided on, and the measurements behind the decision.
 
@@ -153,6 +181,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
     - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
+    - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `started_at`: UTC, in the format of RFC 3339
     """
 
@@ -171,6 +200,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     view: int | None = None
     active: bool = False
     primary: str | None = None
+    leader_changes: dict[LeaderChangeReason, int] = {}
+    last_leader_change: LeaderChange | None = None
     role: Literal["primary", "backup", "leader", "follower", "learner", "waiting"] = "waiting"
     record: str | None = None
     members: tuple[str, ...] = ()

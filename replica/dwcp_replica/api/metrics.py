@@ -114,7 +114,14 @@ class ReplicaMetrics:
             "Unexpected exceptions in the store or in a document. Their operations were undone.",
         )
         self.view_changes = self._counter(
-            "view_changes", "Views this replica asked for, by reason.", ("reason",)
+            "view_changes", "Views this replica asked or voted for, by reason.", ("reason",)
+        )
+        self.leader_changes = self._counter(
+            "leader_changes", "New terms, views and epochs, by reason.", ("reason",)
+        )
+        self.delay = self._gauge(
+            "process_delay_seconds",
+            "The longest recent time in which this replica could not send. It halves in 15 s.",
         )
         self.stepped_down = self._counter(
             "leader_stepped_down", "Raft terms this replica gave up leading: no quorum followed."

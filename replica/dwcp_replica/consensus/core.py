@@ -151,6 +151,16 @@ class Core:
 
     # --- peers -----------------------------------------------------------------------------------
 
+    @property
+    def is_leader_connected(self) -> bool:
+        """True if the process of the view's leader seems to be there, although it may be busy."""
+        return self.view.primary == self.me or self.view.primary in self.peers.connected
+
+    def note_load(self, delay_ms: int, connected: frozenset[int | None]) -> None:
+        """Adapt the timeouts to this replica's own delay. A dead leader gets no extra time."""
+        self.peers.set_connected(connected)
+        self.timers.allow_for(delay_ms if self.is_leader_connected else 0)
+
     def hear(self, member: int) -> None:
         """Note that a member has sent a message.
 

@@ -49,6 +49,7 @@ class ViewChangeReason(StrEnum):
     SLOW = "slow"
     EQUIVOCATION = "equivocation"
     JOINED = "joined"
+    RESIGNED = "resigned"
     RESTARTED = "restarted"
     HANDOVER = "handover"
     READMIT = "readmit"
@@ -202,7 +203,7 @@ Record = (
 
 @dataclass(frozen=True, slots=True)
 class ViewChangeStarted:
-    """This replica has asked for `view`."""
+    """This replica has asked for `view`, or has voted for its Raft candidate."""
 
     view: int
     reason: ViewChangeReason
@@ -218,9 +219,10 @@ class ViewEntered:
 
 @dataclass(frozen=True, slots=True)
 class SteppedDown:
-    """This replica no longer leads `term`, because no quorum answers."""
+    """This replica no longer leads `term`, because no quorum answers or nothing becomes final."""
 
     term: int
+    reason: ViewChangeReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,6 +440,10 @@ class Tick(Struct, frozen=True):
 
     now_ms: int
     wall_ms: int
+    delay_ms: int = 0
+    """The longest recent delay of this process, by its own work, its disk or other processes."""
+    connected: frozenset[int] = frozenset()
+    """The peers with an open connection, as in `Received`. That of a dead process is closed."""
 
 
 class Received(Struct, frozen=True):

@@ -318,6 +318,8 @@ class Replica:
         match event:
             case Tick():
                 core.set_time(event.now_ms, event.wall_ms)
+                positions = map(self._manager.directory.position_of, event.connected)
+                core.note_load(event.delay_ms, frozenset(positions))
                 self._tick()
             case Submit(envelope):
                 # Without the state, this replica cannot tell whether the request was executed long

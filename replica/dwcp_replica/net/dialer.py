@@ -367,6 +367,11 @@ class PeerDialer:
         link = self._numbers.get(number)
         return link is not None and link.connected
 
+    @property
+    def outbound(self) -> frozenset[int]:
+        """The peers to which our connection is open."""
+        return frozenset(number for number, link in self._numbers.items() if link.connected)
+
     async def run(self) -> None:
         """Keep all connections up, until cancelled."""
         try:

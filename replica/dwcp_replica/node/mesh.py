@@ -137,6 +137,11 @@ class Mesh:
         return self.dialer.connected(number)
 
     @property
+    def present(self) -> frozenset[int]:
+        """The peers with an open connection in either direction, so that one may be replaced."""
+        return self.server.inbound | self.dialer.outbound
+
+    @property
     def reached(self) -> int:
         """How many other members of the record our connections reach now."""
         members = filter(self.roster.is_member, self.roster.others())

@@ -95,6 +95,7 @@ def refresh(
     metrics.tolerance.set(liars(members, running.record.trust))
     metrics.epoch.set(status.epoch)
     metrics.view.set(status.view)
+    metrics.delay.set(running.engine.delay_ms / 1000)
     metrics.view_active.set(status.active)
     metrics.is_primary.set(status.active and status.primary == running.me)
     metrics.last_index.set(status.last)
@@ -159,6 +160,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "view": status.view,
         "active": status.active,
         "primary": status.record.members[status.primary].name,
+        "leader_changes": dict(running.leader_changes.counts),
+        "last_leader_change": running.leader_changes.last,
         "role": "learner" if running.me is None else ROLES[running.record.protocol][leads],
         "id": running.me,
         "is_member": running.me is not None,

@@ -61,6 +61,7 @@ from dwcp_replica.node.config import DEFAULT_FEATURES, LOG_BYTES_MIN, Address, F
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.engine.intake import Intake
+from dwcp_replica.node.engine.leader_changes import LeaderChanges
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureGate
@@ -165,6 +166,7 @@ class RunningReplica:
         self._set_up_documents(recovered, signer)
         self._set_up_network(recovered, signer, features)
         self._set_up_proofs()
+        self.leader_changes = LeaderChanges(self.record, status.view, self._is_present, metrics)
         self._lease_voter = LeaseVoter(genesis.hash(), recovered.core, store)
 
     def _set_up_answers(self) -> None:
@@ -449,7 +451,14 @@ class RunningReplica:
     def _leads(self, sender: int) -> bool:
         return sender == self._peer_number(self.record.primary(self.engine.view))
 
+    def _is_present(self, member: int) -> bool:
+        return member == self.me or self._peer_number(member) in self.mesh.present
+
     # --- runner.Effects -------------------------------------------------------------------------
+
+    def connected(self) -> frozenset[int]:
+        """The peers with an open connection."""
+        return self.mesh.present
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""
@@ -480,6 +489,7 @@ class RunningReplica:
         """Log and count. Raises StateDivergedError and HaltedError."""
         for event in events:
             self._publish(event)
+            self.leader_changes.note(event)
 
     def _publish(self, event: Event) -> None:
         metrics = self._metrics
@@ -523,9 +533,9 @@ class RunningReplica:
     def _publish_raft(self, event: Event) -> None:
         metrics = self._metrics
         match event:
-            case SteppedDown(term):
+            case SteppedDown(term, reason):
                 metrics.stepped_down.inc()
-                self._report("stepped-down", term=term)
+                self._report("stepped-down", term=term, reason=str(reason))
             case Panicked(term, why):
                 metrics.panics.labels(why).inc()
                 self._report("panic", term=term, reason=str(why))

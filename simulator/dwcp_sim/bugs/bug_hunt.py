@@ -73,6 +73,7 @@ class Setting:
     think_ms: int | None = None
     leases: bool = False
     store: SmallStore | None = None
+    connected: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -102,6 +103,7 @@ class Setting:
             quiet=self.quiet,
             leases=self.leases,
             store=self.store,
+            connected=self.connected,
             answer_ms_max=self.answer_ms_max,
             late_answers_ms_max=self.late_answers_ms_max,
         )

@@ -264,7 +264,9 @@ class Host:
             if event is None or clock - self._stepped_ms >= CLOCK_STEP_MS:
                 self._stepped_ms = clock
                 wall_ms = WALL_START_MS + clock + self._machine.skew_ms
-                self._enqueue(self.core.step(Tick(self._process.engine_time_ms(clock), wall_ms)))
+                now_ms = self._process.engine_time_ms(clock)
+                tick = Tick(now_ms, wall_ms, self._process.delay_ms, self._connected())
+                self._enqueue(self.core.step(tick))
             if event is not None and self.up:
                 self._enqueue(self.core.step(event))
             self._process.work()
@@ -273,6 +275,11 @@ class Host:
             if self.honest:
                 raise
             self.remove()  # the liar's own messages have broken its engine
+
+    def _connected(self) -> frozenset[int]:
+        """The peers with an open connection. A crash closes it, a hang or a partition does not."""
+        running = (peer.identity for peer in self.peers if self.world.connected and peer.up)
+        return frozenset(self.places[key] for key in running if key in self.places)
 
     def receive(self, sender: bytes, frame: PeerMessage | bytes) -> None:
         """A message arrives from the member with this key."""
@@ -605,6 +612,7 @@ class Host:
         moment = max(self._world_ms(due + self._process.behind_ms), now + 1)
         if self._tick_ms <= now or moment < self._tick_ms:
             self._tick_ms = moment
+            self._process.expect_tick(self.clock_ms + moment - now)
             self.world.at(moment, self._tick, self.incarnation)
 
     def _tick(self, incarnation: int) -> None:

@@ -49,6 +49,8 @@ class World:
     slow: dict[str, int] = field(default_factory=dict)
     lost_kinds: set[tuple[str, str]] = field(default_factory=set)
     narrow: bool = False
+    connected: bool = False
+    """Whether running members count as connected. If not, their timeouts are the shortest."""
     steps: int = 0
     steps_max: int = 10**9
     hung: dict[object, int] = field(default_factory=dict)

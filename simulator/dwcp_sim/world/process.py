@@ -46,6 +46,16 @@ class Process:
         self.behind_ms = clock_ms - now_ms
         return now_ms
 
+    @property
+    def delay_ms(self) -> int:
+        """The longest recent time in which the process hung."""
+        return self._clock.delay_ms
+
+    def expect_tick(self, clock_ms: int) -> None:
+        """Note when the next tick is due. If it comes later, the process has hung."""
+        if not INTERRUPTIONS:
+            self.due_ms = clock_ms
+
     def read(self, clock_ms: int) -> None:
         """Read the clock. The process may have been interrupted since then."""
         lost_ms = 0

@@ -19,6 +19,7 @@ EVENTS: Final = frozenset(
         "view-change",
         "stepped-down",
         "view-entered",
+        "leader-changed",
         "epoch-sealed",
         "epoch-entered",
         "state-transfer",

@@ -118,6 +118,10 @@ class Conversation:
         self.inbox: list[tuple[int, int, PeerMessage]] = []
         self.cut: set[tuple[int, int]] = set()
         self.down: set[int] = set()
+        self.connected: frozenset[int] = frozenset()
+        """The members whose connections are open. One that is also down is frozen."""
+        self.delay_ms = 0
+        """How long each member has been delayed recently."""
         self.wall_shift_ms = [0] * n
         self.has_garbage: Callable[[int], bool] = lambda _index: False
         """Given an executed index, whether compacted events still wait to be deleted."""
@@ -267,7 +271,7 @@ class Conversation:
             for i in range(self.n):
                 if i not in self.down:
                     wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[i]
-                    self._act(i, Tick(self.now_ms, wall_ms))
+                    self._act(i, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
             self.deliver()
 
     def crash(self, member: int) -> None:

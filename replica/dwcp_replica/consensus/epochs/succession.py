@@ -180,7 +180,7 @@ def _expect_leader(old: Core, new: Core) -> None:
     if leader in old.peers.statuses:
         last_ms = min(old.peers.heard_ms.get(leader, 0), old.now_ms)
     until_ms = max(old.now_ms + heartbeat_ms // 2, last_ms + 3 * heartbeat_ms // 2)
-    new.peers.miss_leader(new.view.primary, until_ms)
+    new.peers.miss_leader(new.view.primary, until_ms + old.timers.delay_ms)
 
 
 def _number_in(new: Core, old: Core, member: int) -> int | None:

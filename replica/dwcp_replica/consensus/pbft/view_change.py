@@ -151,7 +151,7 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
         # could name a different view to each member, and none of these views would get a quorum.
         sometimes("a primary gave up its own view")
         note_resignation(core)
-        start(core, next_view(core), ViewChangeReason.JOINED)
+        start(core, next_view(core), ViewChangeReason.RESIGNED)
         return
     act_on_view_changes(core)
 

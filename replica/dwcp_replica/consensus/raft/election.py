@@ -228,11 +228,22 @@ def on_vote_request(core: RaftCore, sender: int, message: VoteRequest) -> None:
     if reason is not None:
         return core.out.refuse(sender, message, reason)
     if not message.pre:
+        core.out.emit(ViewChangeStarted(message.term, reason_to_vote(core, sender, message)))
         core.out.send(sender, give_vote(core, message.term, shown_tip(core, message)))
         # Only a granted vote restarts the timer. Otherwise a candidate that can never win could
         # keep all others from running (Ongaro 2014, section 3.4).
         role.rearm(core)
     return None
+
+
+def reason_to_vote(core: RaftCore, sender: int, message: VoteRequest) -> ViewChangeReason:
+    """Why this member gives up its leader, by its own observation."""
+    if transfer_allows(core, sender, message.transfer):
+        is_same = sender == core.view.primary
+        return ViewChangeReason.READMIT if is_same else ViewChangeReason.HANDOVER
+    if not core.phase.active:
+        return ViewChangeReason.JOINED
+    return leader_failure.reason(core) or leader_failure.silence(core)
 
 
 def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
@@ -325,7 +336,7 @@ def has_leader(core: RaftCore) -> bool:
     if role.leads(core):
         return leader_role.quorum_answers(core) and not leader_role.stalls(core)
     heard_ms = core.raft.timer.heard_ms
-    if heard_ms is None or core.now_ms - heard_ms >= role.election_ms(core):
+    if heard_ms is None or core.now_ms - heard_ms >= role.election_ms(core) + role.grace_ms(core):
         return False
     # Heartbeats alone prove nothing. A leader that sends them and orders no requests would
     # otherwise keep its followers from ever voting for another one.

@@ -46,7 +46,7 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
     if not follow(core, sender, message):
         return None
     if core.phase.active:  # a leader that cannot start its term does not count as working
-        core.raft.timer.hear_leader(core.now_ms)
+        core.raft.hear_leader(core.now_ms)
     # Entries must continue a prefix that both logs share (Ongaro 2014, section 3.5). Raft compares
     # index and term, but a lying leader can sign two entries with the same index and term, so the
     # hash is compared.

@@ -53,6 +53,12 @@ def ignores_request(core: RaftCore) -> bool:
     )
 
 
+def silence(core: RaftCore) -> ViewChangeReason:
+    """Why no heartbeats arrive, as far as this replica knows."""
+    has_resigned = core.raft.timer.has_resigned
+    return ViewChangeReason.RESIGNED if has_resigned else ViewChangeReason.SILENT
+
+
 def reason(core: RaftCore) -> ViewChangeReason | None:
     """Why the current leader should be replaced, or None if it is working.
 

@@ -34,12 +34,12 @@ from dwcp.wire.members.peer import (
     Transfer,
 )
 from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.effects import SteppedDown
+from dwcp_replica.consensus.effects import SteppedDown, ViewChangeReason
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.raft import reads, role
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.consensus.rules import proposals, suspicion, tally
+from dwcp_replica.consensus.rules import peers, proposals, suspicion, tally
 
 ENTRIES_MAX: Final = 64
 ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -416,12 +416,16 @@ def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
 def quorum_answers(core: RaftCore) -> bool:
     """True if a quorum, including this member, has answered recently in this term."""
     doublings = min(core.timers.attempts, role.DOUBLINGS_MAX)
-    oldest_ms = core.now_ms - (QUORUM_ELECTIONS * role.election_ms(core) << doublings)
+    closed_ms = QUORUM_ELECTIONS * role.election_ms(core) << doublings
+    # A follower whose connection is open may only be busy, like a leader (`role.grace_ms`).
+    open_ms = max(closed_ms, core.timers.timeout_ms())
     # Learners are left out: a leader that only they can reach cannot commit anything.
     answering = [
         m
         for m in range(core.n)
-        if m == core.me or core.raft.leader.answered_ms.get(m, 0) >= oldest_ms
+        if m == core.me
+        or core.now_ms - core.raft.leader.answered_ms.get(m, 0)
+        <= (open_ms if m in core.peers.connected else closed_ms)
     ]
     return len(answering) >= core.q
 
@@ -444,12 +448,21 @@ def check_quorum(core: RaftCore) -> None:
     """
     # A leader whose messages arrive, but which hears no answers, commits nothing. Its heartbeats
     # would still keep the followers from electing another one (Ongaro 2014, section 6.2).
-    if not quorum_answers(core) or stalls(core):
-        sometimes("a leader without a quorum's answers stepped down")
-        role.stop_leading(core)
-        core.leave_view()
-        role.rearm(core)
-        core.out.emit(SteppedDown(core.view.number))
+    if suspicion.is_given_up(core, core.me):
+        reason = ViewChangeReason.SLOW
+    elif not quorum_answers(core):
+        reason = ViewChangeReason.QUORUM_LOST
+    elif stalls(core):
+        reason = ViewChangeReason.TIMEOUT
+    else:
+        return
+    sometimes("a leader without a quorum's answers stepped down")
+    role.stop_leading(core)
+    core.leave_view()
+    role.rearm(core)
+    core.raft.timer.note_resignation()
+    core.out.broadcast(peers.status(core))  # so that the followers don't wait for this member
+    core.out.emit(SteppedDown(core.view.number, reason))
 
 
 def hand_over(core: RaftCore, to: int | None = None) -> None:

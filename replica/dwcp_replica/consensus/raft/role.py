@@ -28,6 +28,22 @@ def election_ms(core: RaftCore) -> int:
     return max(ELECTION_MS_MIN, core.record.parameters.request_timeout_ms // ELECTIONS_PER_TIMEOUT)
 
 
+def grace_ms(core: RaftCore) -> int:
+    """How much longer than the election timeout the leader may be silent.
+
+    The election timeout is short, so that a dead leader is replaced quickly. But a leader whose
+    connection is open may only be busy, and a new one would have the same work. It gets a request
+    timeout in all, as a PBFT primary does.
+    """
+    timer = core.raft.timer
+    if not core.is_leader_connected or timer.has_resigned:
+        return 0
+    # A candidate, or a first leader that is probably frozen, has not shown that it can lead.
+    if not core.phase.active or (core.peers.is_leader_missing and timer.heard_ms is None):
+        return core.timers.delay_ms
+    return max(0, core.timers.timeout_ms() - election_ms(core))
+
+
 def beat_every_ms(core: RaftCore) -> int:
     """The maximum time between two messages of a leader."""
     return election_ms(core) // HEARTBEATS_PER_ELECTION

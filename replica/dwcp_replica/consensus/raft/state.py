@@ -83,6 +83,8 @@ class ElectionTimer:
         """How long after `since_ms` this replica becomes a candidate if it hears no leader."""
         self.overdue_ms: int | None = None
         """When this replica becomes a candidate because the leader is up but not working."""
+        self.has_resigned = False
+        """True if the leader has said that it does not lead, and has sent no heartbeat since."""
 
     def begin(self, now_ms: int) -> None:
         """Note that this process begins to take part in the epoch."""
@@ -96,10 +98,16 @@ class ElectionTimer:
     def hear_leader(self, now_ms: int) -> None:
         """Begin the same wait again, because the leader is up."""
         self.heard_ms = self.since_ms = now_ms
+        self.has_resigned = False
+
+    def note_resignation(self) -> None:
+        """Note that there is no point in waiting for the leader."""
+        self.has_resigned = True
 
     def forget_leader(self) -> None:
         """Forget the leader of the term that has ended."""
         self.heard_ms = self.overdue_ms = None
+        self.has_resigned = False
 
     def note_working(self) -> None:
         """Note that there is no reason to replace the leader."""
@@ -337,6 +345,13 @@ class RaftState:
     def end_campaign(self) -> None:
         """Stop collecting votes."""
         self.campaign = None
+
+    def hear_leader(self, now_ms: int) -> None:
+        """Note a message of the leader. It ends a campaign that its silence has caused."""
+        self.timer.hear_leader(now_ms)
+        # Otherwise the pre-votes of separate short silences would add up to a quorum.
+        if self.campaign is not None and self.campaign.reason is ViewChangeReason.SILENT:
+            self.campaign = None
 
     def stage(self, staged: StagedEntries) -> None:
         """Keep these entries until the term's first entry arrives."""

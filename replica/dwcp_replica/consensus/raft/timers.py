@@ -44,13 +44,21 @@ def on_tick(core: RaftCore) -> None:
 def election_reason(core: RaftCore) -> ViewChangeReason | None:
     """Why this replica should start an election now, or None."""
     raft = core.raft
-    if core.now_ms - raft.timer.since_ms > raft.timer.patience_ms:
-        return ViewChangeReason.SILENT
+    if core.now_ms > silent_after_ms(core):
+        return leader_failure.silence(core)
     reason = leader_failure.reason(core) if core.phase.active else None
     if reason is None:
         raft.timer.note_working()
         return None
     return reason if raft.timer.note_failing(core.now_ms, role.election_ms(core)) else None
+
+
+def silent_after_ms(core: RaftCore) -> int:
+    """When this replica starts an election, or repeats it, unless it hears a leader."""
+    timer = core.raft.timer
+    # The grace is given once. An election that fails is repeated after the short timeout.
+    heard_ms = core.timers.view_since_ms if timer.heard_ms is None else timer.heard_ms
+    return max(timer.since_ms, heard_ms + role.grace_ms(core)) + timer.patience_ms
 
 
 def deadline_ms(core: RaftCore) -> int:
@@ -60,7 +68,7 @@ def deadline_ms(core: RaftCore) -> int:
     if role.leads(core):
         times.append(raft.leader.beat_ms)
     elif core.mute is None:
-        times.append(raft.timer.since_ms + raft.timer.patience_ms + 1)
+        times.append(silent_after_ms(core) + 1)
         if raft.timer.overdue_ms is not None:
             times.append(raft.timer.overdue_ms)
     return max(core.now_ms, min(times))
@@ -116,6 +124,11 @@ def on_status(core: RaftCore, sender: int, message: Status) -> None:
     core.peers.note_status(sender, message)
     if message.suspect is not None:
         suspicion.join(core)
+    if sender == core.view.primary and message.view >= core.view.number:
+        # Before its first heartbeat, a leader is not active either, but is about to be.
+        has_led = core.raft.timer.heard_ms is not None
+        if message.mute or (has_led and not message.active):
+            core.raft.timer.note_resignation()
     if 0 <= sender < core.n:
         core.raft.terms.note_reported(sender, max(1, message.view))
     catchup.fetch_missing(core)

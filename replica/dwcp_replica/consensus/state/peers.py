@@ -35,6 +35,8 @@ class Peers:
         """The replicas that get entries from a Raft leader, but whose votes don't count."""
         self.heard_ms: dict[int, int] = {}
         """When each member was last heard. A time in the future means that it may still connect."""
+        self.connected: frozenset[int | None] = frozenset()
+        """The replicas with an open connection."""
         self.is_leader_missing = False
         """True if the epoch's first leader has not sealed the last epoch nor been heard since."""
         self._allowance: dict[int, tuple[int, int]] = {}
@@ -54,6 +56,10 @@ class Peers:
         self.learners = numbers
 
     # --- silence ---------------------------------------------------------------------------------
+
+    def set_connected(self, connected: frozenset[int | None]) -> None:
+        """Replace the replicas with an open connection."""
+        self.connected = connected
 
     def hear(self, member: int, at_ms: int) -> None:
         """Count a member as silent from `at_ms` on."""

@@ -8,6 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 HEARTBEATS_PER_TIMEOUT: Final = 4
+DELAYS_PER_REQUEST: Final = 8
+"""A request can be delayed at each step: about this often, if it waits for an earlier entry."""
+EXTRA_TIMEOUTS_MAX: Final = 3
 READMIT_DOUBLINGS_MAX: Final = 10
 FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
@@ -21,6 +24,8 @@ class Timers:
       delay (Castro and Liskov 1999, section 4.5.2).
     - Only a final entry resets it. If entering a view did, a network that is slower than the
       timeout would change views forever.
+    - A busy replica waits longer, by at most EXTRA_TIMEOUTS_MAX request timeouts. Only its own
+      delays count. If the leader's did, a liar could earn more time by being slow.
     """
 
     def __init__(self, request_timeout_ms: int) -> None:
@@ -35,13 +40,25 @@ class Timers:
         """When an entry last became final, or the wait for one began."""
         self.attempts = 0
         """The number of views that have failed since an entry last became final."""
+        self.extra_ms = 0
+        """How much longer the leader may take, because this replica is busy too."""
 
     def timeout_ms(self) -> int:
         """The current request timeout."""
         base = self._request_timeout_ms
         if not self.attempts:
-            return base
-        return min(base << min(self.attempts, 10), max(base, 60_000))
+            return base + self.extra_ms
+        return min(base << min(self.attempts, 10), max(base, 60_000)) + self.extra_ms
+
+    @property
+    def delay_ms(self) -> int:
+        """The part of `extra_ms` for one message and its answer."""
+        return 2 * self.extra_ms // DELAYS_PER_REQUEST
+
+    def allow_for(self, delay_ms: int) -> None:
+        """Assume that the other members are delayed by this much from time to time."""
+        limit_ms = EXTRA_TIMEOUTS_MAX * self._request_timeout_ms
+        self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 
     def start(self, now_ms: int) -> None:
         """Start all timers, in a new process or a new epoch. A status is due at once."""

@@ -100,6 +100,10 @@ class Effects(Protocol):
         """Send to peers."""
         ...
 
+    def connected(self) -> frozenset[int]:
+        """The peers with an open connection."""
+        ...
+
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these."""
         ...
@@ -172,6 +176,7 @@ class Engine:
         self._next: EpochRecord | None = None
         self._filling = Ready()
         self._releasing = False
+        self._releasing_since_s = 0.0
         self._filled = asyncio.Event()
         self._awaited: _Conditions = {}
         self._watched: _Conditions = {}
@@ -278,6 +283,11 @@ class Engine:
         return int((self._core_s + time.monotonic() - self._tick_s) * 1000)
 
     @property
+    def delay_ms(self) -> int:
+        """The longest recent delay of this process (consensus/clock.py)."""
+        return self._clock.delay_ms
+
+    @property
     def idle(self) -> bool:
         """True when nothing waits to be stepped, written or released."""
         return not (self.inbox or self._filling or self._releasing)
@@ -357,7 +367,11 @@ class Engine:
         now_s = time.monotonic()
         if now_s >= self._next_tick_s or now_s - self._tick_s >= CLOCK_S_MAX:
             self._tick_s, self._core_s = now_s, self._clock.advance(now_s, self._next_tick_s)
-            self._merge(self._core.step(Tick(int(self._core_s * 1000), int(time.time() * 1000))))
+            if self._releasing:  # new messages wait for the disk, or for execution
+                self._clock.note_delay(now_s - self._releasing_since_s)
+            now_ms, wall_ms = int(self._core_s * 1000), int(time.time() * 1000)
+            tick = Tick(now_ms, wall_ms, self._clock.delay_ms, self._effects.connected())
+            self._merge(self._core.step(tick))
             self._has_changed = True
 
     def _merge(self, ready: Ready) -> None:
@@ -380,7 +394,7 @@ class Engine:
         group, self._filling = self._filling, Ready()
         # the core's state now matches the end of this group exactly
         replacement = self._core.durable() if self._compactor.is_due(self._store) else None
-        self._releasing = True
+        self._releasing, self._releasing_since_s = True, time.monotonic()
         await self._release(group, replacement)
         self._releasing = False
 
@@ -430,7 +444,9 @@ class Engine:
         if group.send:
             self._effects.send(group.send)
         if group.apply:
+            self._clock.begin_execution(time.monotonic())
             await self._execute(group.apply)
+            self._clock.end_execution()
         for answer in group.reads:
             executed = self._store.applied_index - self._store.in_entry
             for then in self._pending_reads.pop(answer.token, ()):

@@ -22,6 +22,7 @@ from dwcp_replica.consensus.effects import (
     SteppedDown,
     TermRecord,
     Tick,
+    ViewChangeReason,
 )
 from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
@@ -198,7 +199,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 
     talk.replicas[0].step = noting  # type: ignore[assignment, method-assign]
     talk.wait(6000)
-    assert SteppedDown(1) in seen
+    assert SteppedDown(1, ViewChangeReason.QUORUM_LOST) in seen
     assert not talk.replicas[0].status().active
 
 

@@ -1,0 +1,82 @@
+"""Gives each change of leader a reason, for the log, the metrics and the status.
+
+A member reports what it has observed itself, so two members can name different reasons.
+docs/reference/switching.md explains each reason.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.status import LeaderChange, LeaderChangeReason
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.consensus.effects import (
+    EpochEntered,
+    EpochSealed,
+    Event,
+    SteppedDown,
+    ViewChangeReason,
+    ViewChangeStarted,
+    ViewEntered,
+)
+
+_log = logging.getLogger(__name__)
+
+
+class LeaderChanges:
+    """Follows the engine's events. Each new term, view or epoch counts as a change.
+
+    `is_connected` says whether the member with this number has an open connection.
+    """
+
+    def __init__(
+        self,
+        record: EpochRecord,
+        view: int,
+        is_connected: Callable[[int], bool],
+        metrics: ReplicaMetrics,
+    ) -> None:
+        self.counts: Counter[LeaderChangeReason] = Counter()
+        self.last: LeaderChange | None = None
+        self._record = record
+        self._view = view
+        self._is_connected = is_connected
+        self._metrics = metrics
+        self._reason: LeaderChangeReason | None = None
+
+    def note(self, event: Event) -> None:
+        """Process an event of the engine."""
+        match event:
+            # The first reason counts. Later ones only say why an election had to be repeated.
+            case ViewChangeStarted(_, reason) | SteppedDown(_, reason) if self._reason is None:
+                is_late = reason in (ViewChangeReason.SILENT, ViewChangeReason.TIMEOUT)
+                is_gone = is_late and not self._is_connected(self._record.primary(self._view))
+                self._reason = "disconnected" if is_gone else reason.value
+            case EpochSealed(_, "panic"):
+                self._reason = "panic"
+            case EpochSealed(_, "equivocation"):
+                self._reason = "equivocation"
+            case EpochSealed():
+                self._reason = None
+            case ViewEntered(view, _) if view != self._view or self._reason is not None:
+                self._change(self._record, view, self._reason or "joined")
+            case EpochEntered(certified, _):
+                record = certified.record
+                if self._reason not in ("panic", "equivocation"):
+                    is_same = record.protocol == self._record.protocol
+                    self._reason = "epoch" if is_same else "protocol"
+                self._change(record, 1, self._reason)
+
+    def _change(self, record: EpochRecord, view: int, reason: LeaderChangeReason) -> None:
+        before = self._record.members[self._record.primary(self._view)].name
+        after = record.members[record.primary(view)].name
+        self._record, self._view, self._reason = record, view, None
+        self.last = LeaderChange(before, after, reason, record.epoch, view, int(time.time() * 1000))
+        self.counts[reason] += 1
+        self._metrics.leader_changes.labels(reason).inc()
+        extra = {"from": before, "to": after, "reason": reason, "epoch": record.epoch, "view": view}
+        _log.info("leader-changed", extra=extra)
