@@ -28,6 +28,7 @@ from dwcp_sim.clients.admin import Admin
 from dwcp_sim.clients.client import Call, SimClient
 from dwcp_sim.clients.leases import IDS, VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
 from dwcp_sim.clients.workload import KEYS
+from dwcp_sim.liars.clock_lies import FAST_CLOCK, FastClock
 from dwcp_sim.liars.delivery_lies import Twin
 from dwcp_sim.liars.registry import FORGETFUL, FUTURE_FLOOD, LIARS, TWINS
 from dwcp_sim.scenario import FAULTS_MS, Scenario
@@ -235,6 +236,8 @@ class Simulation:
         context = self.context(me, signer, side)
         if name == VOTE_CENSOR:
             return VoteCensor(context)
+        if name == FAST_CLOCK:
+            return FastClock(context)
         return Twin(context, side) if name == TWINS else LIARS[name](context)
 
     def _client(self, number: int, signer: Signer) -> SimClient:
@@ -289,8 +292,10 @@ class Simulation:
 
     def _start_fault(self, fault: plan.Fault) -> None:
         """Start a fault, and plan its end."""
-        if self._faults_over:
-            return
+        if not self._faults_over:
+            self._inject(fault)
+
+    def _inject(self, fault: plan.Fault) -> None:
         match fault:
             case plan.Crash(member, _, down_ms):
                 self._crash(self.hosts[member], down_ms)
@@ -305,6 +310,9 @@ class Simulation:
                 self._later(for_ms, self.world.uncut, pairs)
             case plan.Interrupt():
                 self._interrupt(fault)
+            case plan.JumpClocks(members, _, for_ms, by_ms):
+                self._shift_clocks(members, by_ms)
+                self._later(for_ms, self._shift_clocks, members, -by_ms)
             case plan.Slow(member, _, for_ms, delay_ms):
                 name = self.hosts[member].name
                 self.world.slow[name] = delay_ms
@@ -325,6 +333,10 @@ class Simulation:
                 self._later(STOPPING_MS, self._start_fault, plan.Crash(member, at_ms, down_ms))
             case _:
                 self._end_epoch(fault)
+
+    def _shift_clocks(self, members: tuple[int, ...], by_ms: int) -> None:
+        for member in members:
+            self.hosts[member].shift_wall_clock(by_ms)
 
     def _interrupt(self, fault: plan.Interrupt) -> None:
         host = self.hosts[fault.member]

@@ -12,6 +12,7 @@ from typing import Final
 
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
+from dwcp_sim.liars.clock_lies import FAST_CLOCK
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.liars.registry import LIARS, LIARS_OF
 from dwcp_sim.world.limits import REQUEST_BYTES_MAX
@@ -122,6 +123,16 @@ class FillDisk(_Timed):
 
 
 @dataclass(frozen=True, slots=True)
+class JumpClocks(_Timed):
+    """The wall clocks of some members are wrong by `by_ms` for a while."""
+
+    members: tuple[int, ...]
+    at_ms: int
+    for_ms: int
+    by_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Lose(_Timed):
     """All messages of one kind that a member sends are lost for a while."""
 
@@ -202,6 +213,7 @@ Fault = (
     | Slow
     | Hang
     | FillDisk
+    | JumpClocks
     | Lose
     | DamageLog
     | LoseVolume
@@ -216,6 +228,10 @@ EPOCHS_SHARE: Final = 0.4
 """The share of runs in which epochs are ended on purpose."""
 HANGS_SHARE: Final = 0.2
 """The share of runs in which a member's process hangs."""
+JUMPS_SHARE: Final = 0.3
+"""The share of runs in which wall clocks jump."""
+FAST_CLOCKS_SHARE: Final = 0.03
+"""The share of liars that try to make the agreed time run fast."""
 ROLLING_RESTARTS_SHARE: Final = 0.15
 """The share of runs in which all members restart one after another."""
 SERIES_SHARE: Final = 0.25
@@ -333,6 +349,8 @@ def derive(
     )
     goals = Random(f"{seed}/goals")
     liars |= {m: goals.choice(sorted(GOALS)) for m in liars if goals.random() < GOALS_SHARE}
+    clocks = Random(f"{seed}/clocks")
+    liars |= {m: FAST_CLOCK for m in liars if clocks.random() < FAST_CLOCKS_SHARE}
     series = _series(Random(f"{seed}/series"), n)
     if protocol == "raft" and not series:
         series = _interrupted(Random(f"{seed}/interrupted"), n)
@@ -353,6 +371,7 @@ def derive(
             *switches,
             *_stops(Random(f"{seed}/stops"), n),
             *series,
+            *_jumps(Random(f"{seed}/jumps"), n),
         ),
         real=seed % REAL_EVERY == 0,
         fast_reads=reads < 0.3 and trust == "Byzantine",
@@ -455,6 +474,15 @@ def _stops(rng: Random, n: int) -> tuple[Fault, ...]:
         began_ms, every_ms = rng.randint(10, 500), rng.choice((150, 300))
         faults += [Stop(m, began_ms + m * every_ms, 40) for m in range(min(n, 5))]
     return tuple(faults)
+
+
+def _jumps(rng: Random, n: int) -> tuple[Fault, ...]:
+    """Possibly a jump of one, some or all wall clocks, in either direction."""
+    if rng.random() >= JUMPS_SHARE:
+        return ()
+    members = tuple(sorted(rng.sample(range(n), rng.choice((1, (n + 1) // 2, n)))))
+    by_ms = rng.choice((1, -1)) * rng.choice((300_000, 86_400_000, 10**13))
+    return (JumpClocks(members, rng.randint(10, 400), rng.randint(50, 400), by_ms),)
 
 
 def _series(rng: Random, n: int) -> tuple[Fault, ...]:

@@ -383,3 +383,14 @@ def test_a_binary_key_file_is_reported_as_not_a_key(tmp_path: Path) -> None:
     (directory(tmp_path, Members()) / "client.key").write_bytes(b"\xff" * 32)
     with pytest.raises(errors.BadCluster, match="64 hex digits"):
         Client.from_directory(tmp_path)
+
+
+async def test_a_connected_client_opens_a_session_a_year_later() -> None:
+    async with Loopback(0) as loopback, client_of(loopback) as client:
+        async with asyncio.timeout(20):
+            while not all(client.connected.values()):  # noqa: ASYNC110 - no event tells this
+                await asyncio.sleep(0.01)
+        loopback.stamp_ms = 365 * 86_400_000
+        for node in loopback.nodes:
+            node.replies.note_time(loopback.stamp_ms)
+        await client.put("a", "1")

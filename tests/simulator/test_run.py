@@ -24,6 +24,7 @@ from dwcp_sim.scenario import (
     FillDisk,
     Hang,
     Interrupt,
+    JumpClocks,
     Lose,
     LoseVolume,
     Refresh,
@@ -150,6 +151,7 @@ def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None
     kinds = {type(fault) for scenario in scenarios for fault in scenario.faults}
     assert kinds == {
         *(Crash, Stop, Cut, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
+        JumpClocks,
         *(Refresh, Replace, Resize, RotateAdminKey, Switch, SendPanics),
     }
     assert all(

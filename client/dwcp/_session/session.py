@@ -164,6 +164,15 @@ class SessionCore:
         return fault
 
     @property
+    def stamp_ms(self) -> int:
+        """A recent agreed time: the (f+1)-th highest that members have named.
+
+        An honest member has reached it, and f liars cannot hold it back.
+        """
+        named = sorted((self._stamps_ms.get(one, 0) for one in self.checker.current), reverse=True)
+        return named[self.checker.f]
+
+    @property
     def needed(self) -> int:
         """The number of equal replies needed for a request that goes through the log."""
         return self.checker.needed
@@ -248,9 +257,7 @@ class SessionCore:
         assert self.wants_session(now_ms), "a session is open, or being opened, or not needed"
         self._session = None
         self._reopen_at_ms = None
-        # The (f+1)-th highest time: one honest member has reached it, and f liars cannot lower it.
-        named = sorted((self._stamps_ms.get(one, 0) for one in self.checker.current), reverse=True)
-        self._send_new(0, 0, 0, (OpenSession(nonce, named[self.checker.f]),), (), now_ms)
+        self._send_new(0, 0, 0, (OpenSession(nonce, self.stamp_ms),), (), now_ms)
 
     def close(self) -> None:
         """Close the session at the replicas, if nothing is in flight; the answer is not awaited."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from dwcp_sim.bugs import (
     client_bugs,
+    clock_bugs,
     epoch_bugs,
     evidence_bugs,
     goal_bugs,
@@ -368,6 +369,7 @@ PLANTED: Final = {
         *process_bugs.BUGS,
         *lease_bugs.BUGS,
         *quota_bugs.BUGS,
+        *clock_bugs.BUGS,
         *evidence_bugs.BUGS,
         *switch_bugs.BUGS,
         *leader_change_bugs.BUGS,

@@ -45,6 +45,7 @@ from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_sim.checks.agreed_time import too_fast
 from dwcp_sim.checks.key_histories import key_histories
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.memory import KEPT_BYTES_MAX, kept_bytes
@@ -78,6 +79,7 @@ class Checker:
         """The (epoch, view) of each leader, except the first one of each epoch."""
         self.leases = LeaseTimes(max(machine.drift for machine in scenario.machines))
         self._scenario = scenario
+        self._restarts = 0
         self._liars = frozenset(scenario.liars)
         self._faulty = scenario.faulty if scenario.trust == "Byzantine" else frozenset[int]()
         self._interval = scenario.interval
@@ -102,6 +104,7 @@ class Checker:
 
     def started(self, host: Host) -> None:
         """A process has started. It continues from the state on its disk."""
+        self._restarts += host.identity in self._host_by_key
         self._host_by_key[host.identity] = host.me
         self._records.setdefault(0, host.genesis)
         if host.honest:
@@ -243,6 +246,8 @@ class Checker:
             self._check_final(host, index, hash_, self._epoch_of(index))
             self._check_executed_once(host, index, outcomes)
             self._check_member_share(host, outcomes)
+            if (fault := too_fast(self._scenario, host, self._restarts)) is not None:
+                self._fail(host, f"time: {fault}")
             if self._scenario.leases and (fault := self.leases.executed(host)) is not None:
                 self._fail(host, f"lease: {fault}")
             if (fault := quota_fault(self._scenario, host.store, outcomes)) is not None:

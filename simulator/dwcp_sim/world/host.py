@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Protocol
@@ -242,6 +243,10 @@ class Host:
     def clock_ms(self) -> int:
         """The machine's monotonic clock."""
         return int(self.world.now_ms * (1.0 + self._machine.drift))
+
+    def shift_wall_clock(self, by_ms: int) -> None:
+        """Let the machine's wall clock jump."""
+        self._machine = replace(self._machine, skew_ms=self._machine.skew_ms + by_ms)
 
     def _world_ms(self, clock_ms: int) -> int:
         """The first virtual time at which the machine's clock shows this value."""

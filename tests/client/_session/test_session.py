@@ -440,3 +440,16 @@ def test_progress_counts_the_replies_and_rejections_of_a_call() -> None:
     assert (progress.sent, progress.matching, progress.needed) == (True, 1, 2)
     assert (progress.heard, progress.rejected) == ({1}, {2})
     assert not world.core.progress(waiting).sent
+
+
+@pytest.mark.parametrize("lie_ms", [0, 2**60])
+def test_a_liar_cannot_spoil_the_time_with_which_a_session_opens(lie_ms: int) -> None:
+    core = World().core
+    core.submit([PUT])
+    assert not core.wants_session(0), "no member has named the time yet"
+    for member, stamp_ms in enumerate((lie_ms, 5_000_000, 5_000_000, 7)):
+        core.heard_time(member, stamp_ms)
+        core.connected(member)
+    core.open(bytes(16), 0)
+    (_, envelope), *_ = core.poll(0).send
+    assert body_of(envelope).operations == (OpenSession(bytes(16), 5_000_000),)

@@ -24,7 +24,7 @@ from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store import Store
 from dwcp_replica.store.kv.leases import KEYS_PER_VOTE
-from dwcp_replica.store.lease_voter import GIVE_UP_MS, POLL_MS, LeaseVoter
+from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_sim.run import Simulation
@@ -240,3 +240,11 @@ def test_a_leader_cannot_end_a_lease_by_holding_back_its_renewal(
     renewed_ms, _ = ended(sim)
     assert sim.checker.views > 1
     assert renewed_ms > TTL_MS * 3 // 2, "the next leader has ordered the renewal"
+
+
+def test_an_idle_cluster_gets_an_entry_before_its_clock_would_stop() -> None:
+    alone = Alone()
+    alone.wait(IDLE_MS - POLL_MS)
+    assert not alone.votes
+    alone.wait(2 * IDLE_MS + 1000)
+    assert len(alone.votes) == alone.store.applied_index == 3

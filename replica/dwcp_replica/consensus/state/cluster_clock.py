@@ -28,6 +28,9 @@ INHERITED_MS: Final = 2 * AHEAD_MS
 """How far an entry of an earlier view may be ahead: the clock that accepted it may be ahead too."""
 CLOSE_MS: Final = 5000
 """A reading that is behind by less may only have been delayed."""
+TICK_MS: Final = 100
+"""A reading can be newer than the engine's last tick. Without this margin, the time between them
+would count twice, and members would push each other forward."""
 
 
 class ClusterClock:
@@ -68,7 +71,7 @@ class ClusterClock:
         if len(recent) <= self._f:
             self._ahead_since_ms = None
             return
-        self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f])
+        self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f] - TICK_MS)
         lowest_ms = sorted(ms + now_ms - at_ms for ms, at_ms in recent)[self._f]
         # Without liars, all members follow the highest reading, so none stays ahead.
         if not self._f or self.ms - lowest_ms <= CLOSE_MS:

@@ -1,0 +1,166 @@
+"""The agreed time follows the true time, whatever wall clocks, restarts and liars do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from dwcp.wire.records import Protocol
+from dwcp_replica.consensus.state.cluster_clock import (
+    AHEAD_MS,
+    CLOSE_MS,
+    INHERITED_MS,
+    ClusterClock,
+)
+from support.consensus.conversation import WALL_MS, Conversation
+
+DAY_MS = 86_400_000
+BEAT_MS, TIMEOUT_MS = 500, 2000
+BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
+Lie = Callable[[int, int], int | None]
+"""The reading that the fourth member reports, given the receiver and its reading."""
+LIES: dict[str, Lie] = {
+    "silent": lambda _member, _own_ms: None,
+    "late": lambda _member, _own_ms: 10**15,
+    "early": lambda _member, _own_ms: 0,
+    "flatters": lambda _member, own_ms: own_ms,
+    "splits": lambda member, _own_ms: 0 if member else 10**15,
+}
+
+
+class Clocks:
+    """The clocks of three honest members. Entries become final with the middle reading."""
+
+    def __init__(self, lie: Lie, rates: tuple[float, ...] = (1, 1, 1)) -> None:
+        self.all = [ClusterClock(1, TIMEOUT_MS) for _ in rates]
+        self.now_ms = self.final_ms = 0
+        self._lie, self._rates = lie, rates
+
+    def wait(self, for_ms: int, *, with_entries: bool = True) -> list[int]:
+        for _ in range(for_ms // BEAT_MS):
+            self.now_ms += BEAT_MS
+            for clock, rate in zip(self.all, self._rates, strict=True):
+                clock.run(int(BEAT_MS * rate), self.final_ms, WALL_MS)
+            readings = [clock.ms for clock in self.all]
+            for me, clock in enumerate(self.all):
+                for other, ms in enumerate([*readings, self._lie(me, clock.ms)]):
+                    if other != me and ms is not None:
+                        clock.hear(other, ms, WALL_MS, self.now_ms)
+            if with_entries:
+                self.final_ms = max(self.final_ms, sorted(readings)[1])
+        return [clock.ms for clock in self.all]
+
+
+@pytest.mark.parametrize("lie", LIES)
+def test_clocks_that_drift_stay_together_and_between_the_honest_ones(lie: str) -> None:
+    clocks = Clocks(LIES[lie], rates=(0.9, 1, 1.1))
+    for _ in range(60):
+        readings = clocks.wait(10_000)
+        assert max(readings) - min(readings) < 2 * CLOSE_MS
+        assert 0.9 * clocks.now_ms <= min(readings) <= max(readings) <= 1.1 * clocks.now_ms
+
+
+@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("start_ms", [(0, 0, DAY_MS), (0, DAY_MS, DAY_MS), (0, 60_000, DAY_MS)])
+def test_a_disagreement_heals_by_itself(lie: str, start_ms: tuple[int, ...]) -> None:
+    clocks = Clocks(LIES[lie])
+    for clock, ms in zip(clocks.all, start_ms, strict=True):
+        clock.start(ms)
+    readings = clocks.wait(3 * TIMEOUT_MS, with_entries=False)
+    assert max(readings) - min(readings) <= CLOSE_MS + BEAT_MS
+
+
+def test_members_do_not_push_each_other_forward() -> None:
+    """A member reads its own clock a little before it hears a reading, so it counts that twice."""
+    one, two = ClusterClock(0, TIMEOUT_MS), ClusterClock(0, TIMEOUT_MS)
+    for now_ms in range(20, 20_001, 20):
+        one.run(40 if now_ms > 20 else 20, 0, WALL_MS)
+        two.hear(0, one.ms, WALL_MS, now_ms - 20)
+        one, two = two, one
+    assert max(one.ms, two.ms) <= 20_000
+
+
+def test_an_outage_counts_only_as_long_as_a_restart_may_forget() -> None:
+    assert Clocks(LIES["late"]).wait(10 * AHEAD_MS, with_entries=False) == [AHEAD_MS] * 3
+
+
+def write(talk: Conversation) -> int:
+    """Write through all running members. Returns the agreed time of the write."""
+    up = [member for member in range(talk.n) if member not in talk.down]
+    before = talk.replicas[up[0]].status().final
+    leader = talk.replicas[up[0]].status().primary
+    talk.submit(leader, "k", "v")
+    talk.wait(100)
+    assert all(talk.replicas[member].status().final > before for member in up)
+    return talk.replicas[up[0]]._core.log.stamp_ms
+
+
+@BOTH
+@pytest.mark.parametrize("members", [(0,), (1,), (0, 1), (0, 1, 2, 3)])
+def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[int, ...]) -> None:
+    talk = Conversation(protocol=protocol)
+    began_ms = talk.now_ms
+    for shift_ms in (DAY_MS, 0, -DAY_MS, -2 * WALL_MS, 10**18, 0):
+        for member in members:
+            talk.wall_shift_ms[member] = shift_ms
+        talk.wait(100)
+        passed_ms = talk.now_ms - began_ms
+        assert write(talk) == passed_ms
+    assert {replica.status().view for replica in talk.replicas} == {1}
+
+
+@BOTH
+def test_a_lying_leader_cannot_add_up_the_tolerance(protocol: Protocol) -> None:
+    talk = Conversation(protocol=protocol)
+    liar = talk.replicas[0]._core
+    for _ in range(10):
+        liar.clock.start(liar.log.stamp_ms + AHEAD_MS - 1000)
+        talk.submit(0, "k", "v")
+        talk.wait(100)
+    stamps_ms = [replica._core.log.stamp_ms for replica in talk.replicas[1:]]
+    assert 0 < max(stamps_ms) <= talk.now_ms + INHERITED_MS
+    assert all(replica.clock_ms <= talk.now_ms for replica in talk.replicas[1:])
+
+
+@BOTH
+def test_an_entry_from_a_long_outage_does_not_block_restarted_members(protocol: Protocol) -> None:
+    """They have forgotten the time, and need the leader, whose log has a much later entry."""
+    talk = Conversation(protocol=protocol)
+    write(talk)
+    for member in (1, 2, 3):
+        talk.crash(member)
+    talk.now_ms += DAY_MS
+    talk.wait(50)
+    talk.submit(0, "k", "alone")
+    talk.restart(1)
+    talk.restart(2)
+    talk.wait(8000)
+    assert write(talk) <= AHEAD_MS + 9000
+
+
+@pytest.mark.parametrize(
+    ("shifts_ms", "expected_ms"),
+    [
+        ((0, 0, 0, DAY_MS), (0, 0, 0, DAY_MS)),
+        ((-300_000, 0, 0, 0), (-300_000, 0, 0, 0)),
+        ((DAY_MS,) * 4, (0,) * 4),
+        ((0, 0, DAY_MS, DAY_MS), (-DAY_MS, -DAY_MS, DAY_MS, DAY_MS)),
+    ],
+)
+def test_only_a_member_that_differs_from_a_majority_is_skewed(
+    shifts_ms: tuple[int, ...], expected_ms: tuple[int, ...]
+) -> None:
+    talk = Conversation()
+    talk.wall_shift_ms = list(shifts_ms)
+    talk.wait(500)
+    assert tuple(replica.clock_skew_ms for replica in talk.replicas) == expected_ms
+
+
+def test_a_member_that_hears_only_a_liar_does_not_know_its_skew() -> None:
+    talk = Conversation()
+    talk.wall_shift_ms[1] = DAY_MS
+    talk.crash(2)
+    talk.crash(3)
+    talk.wait(1500)
+    assert talk.replicas[0].clock_skew_ms is None
