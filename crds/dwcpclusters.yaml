@@ -1574,6 +1574,10 @@ spec:
                         mute, old-epoch or lagging.'
                       type: string
                       maxLength: 64
+                    clockSkewSeconds:
+                      description: 'How far the member''s wall clock is ahead of those of most members
+                        (negative: behind). Only set from 5 s on.'
+                      type: integer
                     appliedIndex:
                       description: The last log entry that the member has executed.
                       type: integer

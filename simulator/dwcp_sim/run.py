@@ -28,7 +28,6 @@ from dwcp_sim.clients.admin import Admin
 from dwcp_sim.clients.client import Call, SimClient
 from dwcp_sim.clients.leases import IDS, VOTE_CENSOR, LeaseWorkload, VoteCensor, keep_voting
 from dwcp_sim.clients.workload import KEYS
-from dwcp_sim.liars.clock_lies import FAST_CLOCK, FastClock
 from dwcp_sim.liars.delivery_lies import Twin
 from dwcp_sim.liars.registry import FORGETFUL, FUTURE_FLOOD, LIARS, TWINS
 from dwcp_sim.scenario import FAULTS_MS, Scenario
@@ -236,8 +235,6 @@ class Simulation:
         context = self.context(me, signer, side)
         if name == VOTE_CENSOR:
             return VoteCensor(context)
-        if name == FAST_CLOCK:
-            return FastClock(context)
         return Twin(context, side) if name == TWINS else LIARS[name](context)
 
     def _client(self, number: int, signer: Signer) -> SimClient:

@@ -421,7 +421,7 @@ def _liars(
     rng: Random, budget: list[int], protocol: Protocol, *, switches_protocol: bool
 ) -> dict[int, str]:
     possible = LIARS if switches_protocol else LIARS_OF[protocol]
-    names = [name for name in LIARS if name in possible and name not in GOALS]
+    names = [name for name in LIARS if name in possible and name not in (*GOALS, FAST_CLOCK)]
     return {m: rng.choice(names) for m in budget if rng.random() < 0.7}
 
 

@@ -412,6 +412,9 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         for what in ("illness", "suspicion"):
             if member.get(what):
                 click.echo(f"{member['name']}: {what}: {cell_text(member[what])}")
+        if skew_s := member.get("clockSkewSeconds"):
+            way = "ahead of" if skew_s > 0 else "behind"
+            click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
     if store := tree.get("store"):
         click.echo(_describe_store(store) + "\n")
     if switch := tree.get("lastSwitch"):

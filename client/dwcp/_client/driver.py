@@ -320,6 +320,11 @@ class Driver:
         self._follower.heard_of(epoch)
 
     @property
+    def stamp_ms(self) -> int | None:
+        """The agreed time, up to a minute old. None until enough members have named it."""
+        return self._core.stamp_ms if self._usable or self._core.stamp_ms else None
+
+    @property
     def needed(self) -> int:
         """The number of equal replies needed for a request that goes through the log."""
         return self._core.needed

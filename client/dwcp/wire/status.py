@@ -7,7 +7,7 @@ replica without a genesis knows only a few of them.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, structs
 
@@ -36,6 +36,8 @@ LeaderChangeReason = Literal[
 ]
 """Why a member began to follow another leader (docs/reference/switching.md)."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
+CLOCK_SKEW_S: Final = 5
+"""A smaller skew is not reported: a delayed message looks the same, and it does no harm."""
 
 
 class EvidenceSummary(Struct, frozen=True, rename="camel"):

@@ -77,7 +77,12 @@ class AccountStore:
         self._valid_until_s = -math.inf if file is None else math.inf
         self._reads_begun = self._last_read = 0
         self._wanted, self._read_ended = asyncio.Event(), asyncio.Event()
-        self.tokens = Tokens(self._password_hash, secret)
+        self.tokens = Tokens(self._password_hash, secret, self._now_s)
+
+    def _now_s(self) -> float:
+        if (stamp_ms := self._driver.stamp_ms) is None:
+            raise errors.TimedOut(UNKNOWN)
+        return stamp_ms / 1000
 
     @property
     def is_known(self) -> bool:

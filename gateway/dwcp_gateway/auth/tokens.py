@@ -1,7 +1,8 @@
 """Authenticates callers: checks passwords, and issues signed tokens.
 
 Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
-its user's password changes, or after TOKEN_S.
+its user's password changes, or after TOKEN_S of the cluster's agreed time. Wall clocks can jump,
+and differ between gateways.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import asyncio
 import base64
 import binascii
 import hmac
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -57,10 +57,11 @@ class Tokens:
     """Issues and verifies tokens.
 
     `stored` returns the hash of a user's password, or "" if there is no user or no password.
+    `now_s` returns the agreed time, or raises errors.DWCPError if it is unknown.
     """
 
     def __init__(
-        self, stored: Callable[[str], str], secret: bytes, now_s: Callable[[], float] = time.time
+        self, stored: Callable[[str], str], secret: bytes, now_s: Callable[[], float]
     ) -> None:
         self._stored, self._secret, self._now_s = stored, secret, now_s
         self._dummy_hash = hash_password("")

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Final
 
 import aiohttp
@@ -37,7 +36,7 @@ _Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 
 def utc_now() -> str:
     """The current time in RFC 3339, with whole seconds."""
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
 
 
 class _NotReady(msgspec.Struct, frozen=True):

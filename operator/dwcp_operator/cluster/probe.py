@@ -317,6 +317,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         switch=_switch(status),
         store=status.store,
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
+        clock_skew_ms=status.clock_skew_ms,
     )
 
 

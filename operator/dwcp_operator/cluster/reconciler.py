@@ -42,7 +42,7 @@ from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_a
 from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
-from dwcp_operator.status.failures import failing_since, with_failing
+from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.transitions import transitions
 from dwcp_operator.status.upgrade import upgrade_status
 
@@ -98,6 +98,7 @@ class Reconciler:
         self._troubles: dict[str, int] = {}
         self._reported = ""
         self._quorum_since: float | None = None
+        self._failure_clock = FailureClock()
 
     def touch(self) -> None:
         """Make the next round read everything."""
@@ -189,13 +190,17 @@ class Reconciler:
         """Observe the members, and plan."""
         wanted = self._wanted(target)
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
-        observed = with_failing(
-            await self._observer.observe(), self._platform.state.status, utc_now(), watched_s
-        )
+        observed = await self._observer.observe()
+        observed = with_failing(observed, *self._failure_times(observed), watched_s)
         # A new operator keeps the last verdict until its own first request has a result.
         before = RequestResult() if is_available(self._platform.state.status) else None
         observed = replace(observed, request=self._check.result or before)
         return situation(wanted, observed, plan(wanted, observed))
+
+    def _failure_times(self, observed: Observed) -> tuple[ClusterStatus | None, str]:
+        """The last status and the time of this observation, by the same wall clock."""
+        status, now = self._platform.state.status, observed_at(observed, utc_now())
+        return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
     def _check_requests(self, seen: Situation) -> None:
         """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
@@ -233,8 +238,7 @@ class Reconciler:
             return None
         observed = await self._observer.observe()
         await self._observer.close()
-        status = self._platform.state.status
-        return with_failing(observed, status, utc_now(), math.inf), self._genesis.chain
+        return with_failing(observed, *self._failure_times(observed), math.inf), self._genesis.chain
 
     def _delay_s(self, steps: tuple[Step, ...]) -> float:
         """The delay until the next round: short while work remains, longer after each failure."""
@@ -291,7 +295,7 @@ class Reconciler:
             upgrade=upgrade_status(state.cluster, target, seen),
             membership=self._membership(before, seen),
             access=self._executor.clients.status(),
-            failing=failing_since(seen, before, now),
+            failing=failing_since(seen, *self._failure_times(seen.observed)),
         )
         update = {"storage_size": state.storage_size, "gateway": state.gateway}
         status = status.model_copy(update={**update, "admin_key": self._admin_key.status(now)})
@@ -353,6 +357,7 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
         "last_seen": None,
         "failing_since": None,
         "illness": None,
+        "clock_skew_seconds": None,
     }
     members = tuple(member.model_copy(update=quiet) for member in status.members)
     sizes = {"size_bytes": 0, "data_bytes": 0}
@@ -361,7 +366,10 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
 
 
 def _progress(status: ClusterStatus) -> tuple[object, ...]:
-    return tuple((m.name, m.applied_index, m.lag, m.failing_since) for m in status.members)
+    return tuple(
+        (m.name, m.applied_index, m.lag, m.failing_since, m.clock_skew_seconds)
+        for m in status.members
+    )
 
 
 def _with_trouble(

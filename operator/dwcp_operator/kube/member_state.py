@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from datetime import UTC, datetime
+import math
+import time
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import Any, Final, TypedDict
 
 from dwcp_operator.kube.api import CLAIM, POD
@@ -17,6 +20,36 @@ GROWS_ONLINE_MS: Final = 180_000
 volume that has not grown after this long needs a restart."""
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
+FORGET_S: Final = 3600.0
+
+_Age = Callable[[str, str | None], int]
+"""`Ages.age_ms` for one member."""
+
+
+class Ages:
+    """The ages of Kubernetes' timestamps, by this process's monotonic clock.
+
+    Timestamps come from the clocks of other machines, and every wall clock can jump. So the wall
+    clock is read only when a timestamp is new, and then it cannot be older than our last look.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[str, str], tuple[str | None, float, float]] = {}
+        """By member and field: the timestamp, its monotonic time, and that of our last look."""
+
+    def age_ms(self, member: str, field: str, timestamp: str | None) -> int:
+        """Milliseconds since a timestamp, or 0 if there is none."""
+        now_s, key = time.monotonic(), (member, field)
+        if key not in self._known:
+            self._known = {k: one for k, one in self._known.items() if now_s - one[2] < FORGET_S}
+        before, began_s, looked_s = self._known.get(key, (None, now_s, -math.inf))
+        if timestamp is None:
+            began_s = now_s
+        elif timestamp != before:
+            age_s = max(0.0, time.time() - datetime.fromisoformat(timestamp).timestamp())
+            began_s = max(looked_s, now_s - age_s)
+        self._known[key] = (timestamp, began_s, now_s)
+        return int((now_s - began_s) * 1000)
 
 
 def has_ended(pod: Mapping[str, Any]) -> bool:
@@ -39,7 +72,7 @@ def termination_message(pod: Mapping[str, Any]) -> str:
     return ""
 
 
-def member_state(snapshot: Snapshot, name: str, *, begun: bool) -> MemberObserved:
+def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
     """A member's Pod and volume. `begun`: a genesis exists, so a missing volume counts as lost.
 
     A Pod or volume that is still terminating is reported as a process that has just ended. The
@@ -49,6 +82,7 @@ def member_state(snapshot: Snapshot, name: str, *, begun: bool) -> MemberObserve
     claim = snapshot.find(CLAIM, snapshot.subject.claim(name))
     running = pod is not None and not is_terminating(pod) and not has_ended(pod)
     must_wait = (POD.kind, name) in snapshot.taken or is_terminating(pod) or is_terminating(claim)
+    age_ms = partial(ages.age_ms, name)
     lost = claim is None or (is_terminating(claim) and begun)
     return MemberObserved(
         name=name,
@@ -58,8 +92,8 @@ def member_state(snapshot: Snapshot, name: str, *, begun: bool) -> MemberObserve
         attempts=1 if must_wait else 0,
         zone=_zone(snapshot, name, pod),
         node=(pod or {}).get("spec", {}).get("nodeName"),
-        **_of_pod(pod, running=running),
-        **_of_claim(claim, pod),
+        **_of_pod(pod, age_ms, running=running),
+        **_of_claim(claim, pod, age_ms),
     )
 
 
@@ -77,11 +111,11 @@ class _OfClaim(TypedDict):
     storage_class: str | None
 
 
-def _of_pod(pod: Mapping[str, Any] | None, *, running: bool) -> _OfPod:
+def _of_pod(pod: Mapping[str, Any] | None, age_ms: _Age, *, running: bool) -> _OfPod:
     """The state of a member's Pod. A terminating Pod does not count as running."""
     metadata = (pod or {}).get("metadata", {})
     if pod is None or not running:
-        gone_ms = _age_ms(metadata.get("deletionTimestamp"))
+        gone_ms = age_ms("pod", metadata.get("deletionTimestamp"))
         return {
             "revision": "",
             "serving": False,
@@ -91,28 +125,31 @@ def _of_pod(pod: Mapping[str, Any] | None, *, running: bool) -> _OfPod:
     ready = _condition(pod, "Ready")
     serving = ready is not None and ready["status"] == "True"
     since = (ready or {}).get("lastTransitionTime") or metadata.get("creationTimestamp")
+    since_ms = age_ms("pod", since)
     return {
         "revision": metadata.get("annotations", {}).get(SPEC_HASH, ""),
         "serving": serving,
-        "unready_for_ms": 0 if serving else _age_ms(since),
-        "steady_for_ms": _age_ms(since) if serving else 0,
+        "unready_for_ms": 0 if serving else since_ms,
+        "steady_for_ms": since_ms if serving else 0,
     }
 
 
-def _of_claim(claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None) -> _OfClaim:
+def _of_claim(
+    claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None, age_ms: _Age
+) -> _OfClaim:
     """A volume's requested size, whether it has that size, and whether it needs a restart."""
     asked = _storage((claim or {}).get("spec", {}).get("resources", {}).get("requests"))
     holds = _storage((claim or {}).get("status", {}).get("capacity"))
     pending = _condition(claim or {}, "FileSystemResizePending")
-    made_ms = _age_ms((pod or {}).get("metadata", {}).get("creationTimestamp"))
+    created_ms = age_ms("created", (pod or {}).get("metadata", {}).get("creationTimestamp"))
     waits = pending is not None and pending["status"] == "True"
-    waited_ms = _age_ms((pending or {}).get("lastTransitionTime"))
+    waited_ms = age_ms("pending", (pending or {}).get("lastTransitionTime"))
     return {
         "volume_bytes": asked,
         "growing": 0 < holds < asked,
         "storage_class": (claim or {}).get("spec", {}).get("storageClassName"),
         # A Pod created after the volume began to wait counts as the required restart.
-        "needs_restart": waits and GROWS_ONLINE_MS <= waited_ms < made_ms,
+        "needs_restart": waits and GROWS_ONLINE_MS <= waited_ms < created_ms,
     }
 
 
@@ -123,14 +160,6 @@ def _storage(amounts: Mapping[str, Any] | None) -> int:
 def _condition(resource: Mapping[str, Any], kind: str) -> Mapping[str, Any] | None:
     conditions: list[Mapping[str, Any]] = resource.get("status", {}).get("conditions") or []
     return next((c for c in conditions if c["type"] == kind), None)
-
-
-def _age_ms(since: str | None) -> int:
-    """Milliseconds since an API server timestamp, or 0 if it is unknown or in the future."""
-    if since is None:
-        return 0
-    age = datetime.now(UTC) - datetime.fromisoformat(since)
-    return max(0, int(age.total_seconds() * 1000))
 
 
 def _zone(snapshot: Snapshot, name: str, pod: Mapping[str, Any] | None) -> str | None:

@@ -33,6 +33,7 @@ from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERV
 from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import (
+    Ages,
     has_ended,
     is_terminating,
     member_state,
@@ -91,6 +92,7 @@ class KubePlatform:
         self._snapshot: Snapshot | None = None
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
+        self._ages = Ages()
         self._reported = ""
 
     @property
@@ -247,7 +249,7 @@ class KubePlatform:
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's Pod and volume."""
-        return member_state(self._current, name, begun=self.state.genesis is not None)
+        return member_state(self._current, name, self._ages, begun=self.state.genesis is not None)
 
     def contact(self, name: str) -> MemberContact:
         """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""

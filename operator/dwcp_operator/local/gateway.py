@@ -13,8 +13,13 @@ import psutil
 
 from dwcp_operator.local import ports
 from dwcp_operator.local.files import last_lines
-from dwcp_operator.local.layout import Layout, SupervisorFile, read_process
-from dwcp_operator.local.processes import VERSION, MemberProcess, find_supervisor, terminate
+from dwcp_operator.local.layout import Layout, read_process
+from dwcp_operator.local.processes import (
+    MemberProcess,
+    file_of,
+    find_supervisor,
+    terminate,
+)
 from dwcp_operator.plan.backoff import restart
 from dwcp_runtime.files import replace_file
 
@@ -79,8 +84,7 @@ class LocalGateway:
         ]
         log = self._layout.log(NAME)
         self._process = MemberProcess.start(command, log, revision=revision, variables=variables)
-        started = float(self._process.process.create_time())
-        file = SupervisorFile(pid=self._process.pid, started=started, version=VERSION)
+        file = file_of(self._process.process)
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))
 
     def _note_stop(self, code: int | None) -> None:

@@ -426,11 +426,16 @@ def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> Non
 
 
 class SupervisorFile(Struct, frozen=True):
-    """supervisor.json or gateway.json: a process id, its Unix start time, and its DWCP version."""
+    """supervisor.json or gateway.json: a process id, its Unix start time, and its DWCP version.
+
+    The start time that the system reports changes when the wall clock is set. `boot_start` does not
+    (processes.boot_start), so it identifies the process unless it is empty.
+    """
 
     pid: int
     started: float
     version: str
+    boot_start: str = ""
 
 
 def read_supervisor(layout: Layout) -> SupervisorFile | None:

@@ -66,13 +66,32 @@ def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Proce
     return processes
 
 
+def boot_start(pid: int) -> str:
+    """The id of this boot, and the ticks from it to the process's start. Empty if unknown."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return ""
+    return f"{boot}/{int(after_name[19])}"  # starttime, see proc_pid_stat(5)
+
+
+def file_of(process: psutil.Process) -> SupervisorFile:
+    """What `find_supervisor` needs to recognize this process."""
+    return SupervisorFile(process.pid, process.create_time(), VERSION, boot_start(process.pid))
+
+
 def find_supervisor(file: SupervisorFile | None) -> psutil.Process | None:
     """The process that the file names, if it still runs and has the same start time."""
     if file is None:
         return None
     try:
         process = psutil.Process(file.pid)
-        if abs(process.create_time() - file.started) < 0.01 and is_alive(process):
+        if file.boot_start:
+            is_same = boot_start(file.pid) == file.boot_start
+        else:
+            is_same = abs(process.create_time() - file.started) < 0.01
+        if is_same and is_alive(process):
             return process
     except psutil.Error:
         return None
@@ -120,6 +139,7 @@ class MemberProcess:
         self.process = process
         self.revision = _revision(process) if revision is None else revision
         self._child = child
+        self._started_s = time.monotonic() - (0.0 if child is not None else _age_s(process))
 
     @classmethod
     def start(
@@ -165,15 +185,20 @@ class MemberProcess:
 
     def age_ms(self) -> int:
         """Milliseconds since it was started, up to a second off."""
-        try:
-            return max(0, int((time.time() - self.process.create_time()) * 1000))
-        except psutil.Error:
-            return 0
+        return int((time.monotonic() - self._started_s) * 1000)
 
     @property
     def exit_code(self) -> int | None:
         """Its exit code, negative for a signal; None while it runs or if it is not our child."""
         return None if self._child is None else self._child.poll()
+
+
+def _age_s(process: psutil.Process) -> float:
+    try:
+        # A new object: psutil caches the start time, which changes when the wall clock is set.
+        return max(0.0, time.time() - float(psutil.Process(process.pid).create_time()))
+    except psutil.Error:
+        return 0.0
 
 
 def _revision(process: psutil.Process) -> str:

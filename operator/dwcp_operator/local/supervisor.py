@@ -17,10 +17,10 @@ import psutil
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.local.gateway import LocalGateway
-from dwcp_operator.local.layout import Layout, SupervisorFile, open_layout
+from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
-from dwcp_operator.local.processes import VERSION
+from dwcp_operator.local.processes import file_of
 from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files import replace_file
@@ -72,7 +72,7 @@ class Supervisor:
             loop.add_signal_handler(number, self.stop)
         file = open_layout(self._layout.root)[1]
         me = psutil.Process(os.getpid())
-        ours = SupervisorFile(pid=me.pid, started=me.create_time(), version=VERSION)
+        ours = file_of(me)
         replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
         try:
             self._processes.adopt(member.name for member in file.members)

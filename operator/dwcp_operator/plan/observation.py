@@ -144,7 +144,8 @@ class Report:
 
     The signature shows that the member sent it, not that it is true. `seen_at` is RFC 3339.
     `illness` is the member's reason for not committing. `suspects` maps suspected members to a
-    reason. `round_trip_us` is its measured round trip to a quorum.
+    reason. `round_trip_us` is its measured round trip to a quorum. `clock_skew_ms` is how far its
+    wall clock is ahead of those of most members.
     """
 
     epoch: int
@@ -167,6 +168,7 @@ class Report:
     switch: SwitchSeen | None = None
     round_trip_us: int | None = None
     store: StoreView | None = None
+    clock_skew_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -345,6 +345,9 @@ class MemberStatus(Model):
     suspicion: Annotated[str, Field(max_length=64)] | None = None
     """What f+1 other members report about the member: lied, unheard, silent, mute, old-epoch or
     lagging."""
+    clock_skew_seconds: int | None = None
+    """How far the member's wall clock is ahead of those of most members (negative: behind). Only
+    set from 5 s on."""
     applied_index: int | None = None
     """The last log entry that the member has executed."""
     lag: int | None = None

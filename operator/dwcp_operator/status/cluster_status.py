@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from dwcp.wire.status import StoreView
+from dwcp.wire.envelope import WALL_MS_MAX
+from dwcp.wire.status import CLOCK_SKEW_S, StoreView
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.resource.access import AccessStatus
 from dwcp_operator.resource.cluster import (
@@ -127,6 +128,12 @@ def is_available(status: ClusterStatus | None) -> bool:
     return available_reason(status) == Reason.REQUESTS_SUCCEED
 
 
+def _skew_s(skew_ms: int | None) -> int | None:
+    if skew_ms is None or abs(skew_ms) < CLOCK_SKEW_S * 1000:
+        return None
+    return round(max(-WALL_MS_MAX, min(skew_ms, WALL_MS_MAX)) / 1000)  # a liar can name any number
+
+
 def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatus:
     report, revision = member.report, member.revision or None
     if report is None:
@@ -151,6 +158,7 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         ready=member.ready,
         healthy=report.illness is None,
         illness=report.illness,
+        clock_skew_seconds=_skew_s(report.clock_skew_ms),
         suspicion=seen.agreed.suspected.get(member.name),
         applied_index=report.applied_index,
         lag=max(0, seen.agreed.final_index - report.applied_index),

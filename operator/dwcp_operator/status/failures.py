@@ -3,13 +3,16 @@
 A member fails if it does not vote in the current view, or is far behind. The time counts only while
 the others have a quorum, and starts again after an outage of the whole cluster. An operator that
 has just started gives every member some time to come back before it acts on an old status.
+
+The status holds wall times. `FailureClock` moves them along when the wall clock jumps, so that a
+jump neither replaces a member early nor delays its replacement.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from dwcp_operator.plan.departures import is_caught_up_voter
@@ -22,6 +25,45 @@ from dwcp_operator.status.conditions import Situation
 GRACE_S: Final = 60.0
 """How long a quorum must be observed before stored failure times can replace a member, and how long
 the quorum may be missing before those times are reset."""
+JUMP_S: Final = 30.0
+"""A smaller difference between the two clocks may be the duration of a round."""
+
+
+class FailureClock:
+    """Compares the time that has passed since a status was written, by both of our clocks.
+
+    A status was written when its members were last seen. For one that another process wrote, the
+    time until this process first sees it does not count.
+    """
+
+    def __init__(self) -> None:
+        self._written: tuple[str, float] | None = None
+
+    def adjusted(
+        self, status: ClusterStatus | None, now: str, monotonic_s: float
+    ) -> ClusterStatus | None:
+        """The status, with failure times that fit the wall time `now`."""
+        members = () if status is None else status.members
+        written = max((m.last_seen for m in members if m.last_seen is not None), default=None)
+        if status is None or written is None:
+            return status
+        if self._written is None or self._written[0] != written:
+            self._written = (written, monotonic_s)
+        jump_s = _seconds_between(written, now) - (monotonic_s - self._written[1])
+        if abs(jump_s) < JUMP_S:
+            return status
+        moved = tuple(
+            m.model_copy(
+                update={"failing_since": m.failing_since and _plus(m.failing_since, jump_s)}
+            )
+            for m in members
+        )
+        return status.model_copy(update={"members": moved})
+
+
+def observed_at(observed: Observed, now: str) -> str:
+    """When the members were last seen, or `now` if none has answered."""
+    return max((m.report.seen_at for m in observed.members if m.report is not None), default=now)
 
 
 def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Mapping[str, str]:
@@ -76,6 +118,10 @@ def _ms_between(since: str, now: str, watched_s: float, after_s: float) -> int:
     # would replace members that are just coming back.
     believed_s = span_s if watched_s >= after_s else min(span_s, watched_s)
     return max(0, int(believed_s * 1000))
+
+
+def _plus(time: str, seconds: float) -> str:
+    return f"{datetime.fromisoformat(time) + timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _seconds_between(since: str, now: str) -> float:

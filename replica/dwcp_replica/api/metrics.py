@@ -72,6 +72,10 @@ class ReplicaMetrics:
 
     def _make_progress(self) -> None:
         self.epoch = self._gauge("epoch", "Epoch in force.")
+        self.clock_skew = self._gauge(
+            "clock_skew_seconds",
+            "How far this replica's wall clock is ahead of those of most members. NaN if unknown.",
+        )
         self.view = self._gauge("view", "View of the epoch.")
         self.view_active = self._gauge(
             "view_active", "1 while this replica takes part in its view."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from datetime import datetime
@@ -94,6 +95,8 @@ def refresh(
     metrics.replica_count.set(members)
     metrics.tolerance.set(liars(members, running.record.trust))
     metrics.epoch.set(status.epoch)
+    skew_ms = running.engine.clock_skew_ms
+    metrics.clock_skew.set(math.nan if skew_ms is None else skew_ms / 1000)
     metrics.view.set(status.view)
     metrics.delay.set(running.engine.delay_ms / 1000)
     metrics.view_active.set(status.active)

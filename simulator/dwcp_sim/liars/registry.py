@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dwcp_sim.liars import (
+    clock_lies,
     content_lies,
     delivery_lies,
     forked_checkpoint,
@@ -61,6 +62,7 @@ LIARS: Final[Mapping[str, type[Liar]]] = {
     "votes-for-all": raft_lies.VotesForAll,
     "false-acks": raft_lies.FalseAcks,
     "wrong-replies": content_lies.WrongReplies,
+    clock_lies.FAST_CLOCK: clock_lies.FastClock,
     **{name: goal.liar for name, goal in GOALS.items()},
 }
 """`forgetful` restarts with an empty disk and its old key. `twins` runs two engines.
@@ -89,6 +91,7 @@ BOTH_PROTOCOLS: Final = frozenset(
         "silent",
         "twins",
         "wrong-replies",
+        clock_lies.FAST_CLOCK,
         *GOALS,
     )
 )

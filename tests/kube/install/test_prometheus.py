@@ -29,6 +29,7 @@ RAISED_BY = {
     "DWCPQuorumAtRisk": {"dwcp_ready": "1 1 1 0"},
     "DWCPByzantineEvidence": {"dwcp_byzantine_evidence_total": "0 1 0 0"},
     "DWCPStateDiverged": {"dwcp_state_diverged": "0 0 0 1"},
+    "DWCPClockSkew": {"dwcp_clock_skew_seconds": "0 0 0 -300"},
     "DWCPMemberMuted": {"dwcp_muted": "0 1 0 0"},
     "DWCPMemberIll": {"dwcp_ready": "1 1 1 1", "dwcp_healthy": "1 1 1 0"},
     "DWCPDiskFull": {"dwcp_disk_full": "0 0 1 0"},

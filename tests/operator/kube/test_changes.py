@@ -202,12 +202,13 @@ async def test_a_volume_that_needs_a_restart_to_grow_gets_exactly_one() -> None:
         uid = server.objects["pods", "shop", "demo-1"]["metadata"]["uid"]
         server.objects["pods", "shop", "demo-1"]["metadata"]["creationTimestamp"] = now(-600)
         claim_says(server, 1, asked="2Gi", holds="1Gi", pending=now(-120))
+        loop = reconciler(api, http)  # only a new operator believes that a timestamp is old
         await rounds(loop, 3)
         assert server.objects["pods", "shop", "demo-1"]["metadata"]["uid"] == uid, (
             "most volumes grow in use, a minute or two after they are said to wait"
         )
         claim_says(server, 1, asked="2Gi", holds="1Gi", pending=now(-200))
-        loop.touch()
+        loop = reconciler(api, http)
         await rounds(loop, 3)
         assert server.objects["pods", "shop", "demo-1"]["metadata"]["uid"] != uid
         assert [w for w in server.writes if w.endswith("/eviction")] == [

@@ -5,12 +5,14 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
 
 from dwcp_operator.local.layout import SupervisorFile
 from dwcp_operator.local.processes import (
     MemberProcess,
+    file_of,
     find_supervisor,
     is_alive,
     kill,
@@ -84,6 +86,14 @@ def test_a_process_id_with_another_start_time_is_not_the_supervisor() -> None:
         child.kill()
         child.wait(10)
     assert find_supervisor(SupervisorFile(child.pid, started, "1.0")) is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux moves start times with the clock")
+def test_the_supervisor_is_recognized_after_the_clock_was_set() -> None:
+    file = file_of(psutil.Process())
+    assert find_supervisor(msgspec.structs.replace(file, started=file.started - 86_400))
+    other_boot = "0/" + file.boot_start.partition("/")[2]
+    assert find_supervisor(msgspec.structs.replace(file, boot_start=other_boot)) is None
 
 
 def test_the_permission_to_lie_is_not_inherited(

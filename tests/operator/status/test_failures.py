@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -14,7 +16,7 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, MemberStatus
 from dwcp_operator.status.conditions import Situation, situation
-from dwcp_operator.status.failures import GRACE_S, failing_since, with_failing
+from dwcp_operator.status.failures import GRACE_S, FailureClock, failing_since, with_failing
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -103,3 +105,19 @@ def test_stored_failure_times_count_only_after_a_grace_period() -> None:
 
 def test_a_running_replacement_continues_without_the_grace_period() -> None:
     assert failing_ms(0, (MemberObserved(name="demo-4"),)) == [0, 0, 0, 3_600_000]
+
+
+@pytest.mark.parametrize("now", ["2026-01-02T01:00:10Z", "2025-12-31T01:00:10Z"])
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_a_jump_of_the_clock_does_not_change_how_long_a_member_has_failed(
+    now: str, *, is_restart: bool
+) -> None:
+    before, clock = status(demo_3=THEN), FailureClock()
+    members = tuple(m.model_copy(update={"last_seen": LATER}) for m in before.members)
+    before = before.model_copy(update={"members": members})
+    if not is_restart:
+        assert clock.adjusted(before, LATER, 500.0) is before
+    adjusted = clock.adjusted(before, now, 510.0)
+    timed = with_failing(seen(down=1).observed, adjusted, now, GRACE_S)
+    assert timed.members[3].failing_for_ms == (3_600_000 if is_restart else 3_610_000)
+    assert failing_since(seen(down=1), adjusted, now)["demo-3"][:13] == f"{now[:10]}T00"

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
+from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
@@ -94,6 +95,7 @@ def prometheus_rule(subject: Subject) -> Object:
                     "rules": [
                         *_alerts(subject),
                         *_store_alerts(subject),
+                        _clock_alert(subject),
                         _internal_alert(subject),
                         _backup_alert(subject),
                     ],
@@ -200,6 +202,17 @@ def _internal_alert(subject: Subject) -> Object:
         "0m",
         "warning",
         f"{subject.namespace}/{subject.name}: an operation has failed because of a bug.",
+    )
+
+
+def _clock_alert(subject: Subject) -> Object:
+    return _alert(
+        "DWCPClockSkew",
+        f"max by (pod) (abs(dwcp_clock_skew_seconds{{{_labels(subject)}}})) >= {CLOCK_SKEW_S}",
+        "5m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: the clock of "
+        "{{ $labels.pod }} differs from those of the other members.",
     )
 
 

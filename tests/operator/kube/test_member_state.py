@@ -1,0 +1,27 @@
+"""The ages of Kubernetes' timestamps do not depend on wall clocks."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from dwcp_operator.kube.member_state import Ages
+from support.kube.apiserver import now
+
+DAY_S = 86_400
+
+
+@pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S])
+def test_an_age_does_not_jump_with_the_clock(jump_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    ages, since, true_s = Ages(), now(-600), time.time()
+    assert 600_000 <= ages.age_ms("demo-0", "pod", since) < 660_000, "a restart keeps the age"
+    monkeypatch.setattr(time, "time", lambda: true_s + jump_s)
+    assert 600_000 <= ages.age_ms("demo-0", "pod", since) < 660_000
+
+
+@pytest.mark.parametrize("skew_s", [DAY_S, -DAY_S])
+def test_a_new_timestamp_is_new_whatever_its_clock_says(skew_s: int) -> None:
+    ages = Ages()
+    assert ages.age_ms("demo-0", "pod", None) == 0
+    assert 0 <= ages.age_ms("demo-0", "pod", now(skew_s)) < 60_000
