@@ -173,6 +173,10 @@ spec:
                   revision:
                     description: Revision of the keys.
                     type: integer
+                  documents:
+                    description: Number of shared documents.
+                    type: integer
+                    default: 0
                   sizeBytes:
                     description: Size of the file.
                     type: integer

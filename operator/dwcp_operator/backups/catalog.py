@@ -16,7 +16,9 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
+from statistics import median_low
 from typing import Final
 
 from dwcp_operator.backups.download import SUFFIX
@@ -126,10 +128,28 @@ class Catalog:
         starts = [chain.began_s(cluster) for chain in chains if 0 in chain.files]
         oldest_s = min(starts[-keep:], default=0)
         if days:  # the chain that began last before the period covers its start
-            before = [at_s for at_s in starts if at_s <= now_s - days * DAY_S]
+            whole = [chain for chain in chains if 0 in chain.files]
+            # A name is later than its file if the clock was ahead at an earlier backup.
+            times = [min(one.began_s(cluster), one.files[0].written_s) for one in whole]
+            ages = _ages_s(times, now_s)
+            before = [
+                at_s for at_s, age_s in zip(starts, ages, strict=True) if age_s >= days * DAY_S
+            ]
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
         return [file.name for chain in old for file in reversed(chain.files.values())]
+
+
+def _ages_s(times: list[float], now_s: float) -> list[float]:
+    """How old each chain is at least, even if the clock has jumped or is wrong now.
+
+    An age must also be confirmed by the intervals between the later chains. The newest interval
+    does not count yet, and an unusually long one counts like a usual one.
+    """
+    gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
+    usual_s = median_low(gaps or [0.0])
+    counted = [usual_s if gap_s > 2 * usual_s else gap_s for gap_s in gaps[:-1]]
+    return [min(now_s - at_s, sum(counted[number:])) for number, at_s in enumerate(times)]
 
 
 def time_text(at_s: float) -> str:

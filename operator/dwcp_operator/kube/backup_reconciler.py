@@ -224,7 +224,7 @@ def _since_ms(status: BackupStatus) -> int | None:
     if status.tried_at is None:
         return None
     age = datetime.now(UTC) - datetime.fromisoformat(status.tried_at)
-    return max(0, int(age.total_seconds() * 1000))
+    return int(age.total_seconds() * 1000)
 
 
 def _stuck(pod: Object) -> str | None:
@@ -256,6 +256,7 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
             epoch=int(outcome["epoch"]),
             index=int(outcome["index"]),
             revision=int(outcome["revision"]),
+            documents=int(outcome.get("documents", 0)),
             size_bytes=int(outcome["bytes"]),
             seconds=float(outcome["seconds"]),
             time=utc_now(),

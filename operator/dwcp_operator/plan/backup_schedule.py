@@ -6,13 +6,15 @@ from typing import Final
 
 RETRY_MS_MIN: Final = 10_000
 RETRY_MS_MAX: Final = 600_000
+CLOCK_SKEW_MS_MAX: Final = 30_000
 
 
 def due_in_ms(every_ms: int | None, taken: int, failures: int, since_ms: int | None) -> int | None:
     """Milliseconds until the next attempt: 0 if it is due, None if there will be none.
 
     `since_ms` is the time since the last attempt ended, None before the first. A failed attempt is
-    retried after 10 s, doubling to 10 minutes, but never later than the next scheduled one.
+    retried after 10 s, doubling to 10 minutes, but never later than the next scheduled one. If the
+    last attempt seems to be in the future, a clock was wrong, and the next one is due at once.
     """
     if since_ms is None:
         return 0
@@ -24,4 +26,4 @@ def due_in_ms(every_ms: int | None, taken: int, failures: int, since_ms: int | N
         wait_ms = every_ms
     else:
         return None if taken else 0
-    return max(0, wait_ms - since_ms)
+    return 0 if since_ms < -CLOCK_SKEW_MS_MAX else max(0, wait_ms - max(0, since_ms))

@@ -89,6 +89,8 @@ class BackupTaken(Model):
     """The last log entry in the backup."""
     revision: int
     """Revision of the keys."""
+    documents: int = 0
+    """Number of shared documents."""
     size_bytes: int
     """Size of the file."""
     seconds: float

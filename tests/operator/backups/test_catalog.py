@@ -32,23 +32,35 @@ def catalog(tmp_path: Path) -> Catalog:
 
 @pytest.mark.parametrize(
     ("keep", "days", "count"),
-    [
-        (1, 0, 5),
-        (2, 0, 2),
-        (3, 0, 0),
-        (9, 0, 0),
-        (1, 1, 5),
-        (1, 2, 2),
-        (1, 6, 0),
-        (1, 30, 0),
-        (2, 1, 2),
-    ],
+    [(1, 0, 7), (2, 0, 5), (3, 0, 2), (9, 0, 0), (1, 1, 2), (1, 5, 0), (1, 30, 0), (4, 1, 0)],
 )
 def test_retention_deletes_whole_chains_that_are_not_needed(
-    catalog: Catalog, keep: int, days: int, count: int
+    catalog: Catalog, tmp_path: Path, keep: int, days: int, count: int
 ) -> None:
-    order = [name(2, 1), name(2), name(4, 1), name(4), name(6, 1)]
+    (tmp_path / name(9)).touch()
+    order = [name(2, 1), name(2), name(4, 1), name(4), name(6, 1), name(8, 1), name(8)]
     assert catalog.expired("demo", keep, days, NOON_ON_THE_NINTH_S) == order[:count]
+
+
+@pytest.mark.parametrize("jump_days", [0, 1, 400, -1, -400])
+@pytest.mark.parametrize("wrong_for", [1, 3])
+def test_a_clock_jump_neither_deletes_backups_early_nor_keeps_them_for_ever(
+    tmp_path: Path, jump_days: int, wrong_for: int
+) -> None:
+    """A backup every six hours, kept for five days. The clock is wrong during some of them."""
+    catalog, true_s = Catalog(Directory(tmp_path), KEY), {}
+    for number in range(90):
+        now_s = (1000 + number / 4) * DAY_S
+        clock_s = now_s + jump_days * DAY_S * (30 <= number < 30 + wrong_for)
+        file = tmp_path / catalog.next_name("demo", clock_s)
+        file.touch()
+        os.utime(file, (clock_s, clock_s))
+        true_s[file.name] = now_s
+        for expired in catalog.expired("demo", 1, 5, clock_s):
+            (tmp_path / expired).unlink()
+            del true_s[expired]
+            assert min(true_s.values()) <= now_s - 5 * DAY_S
+    assert len(true_s) == 22
 
 
 def test_a_new_backup_sorts_last_even_if_the_clock_goes_back(catalog: Catalog) -> None:

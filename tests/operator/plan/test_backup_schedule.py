@@ -33,6 +33,9 @@ DESIRED = Desired(cluster="demo", members=NAMES, restore=True)
         (None, 0, 40, 0, RETRY_MS_MAX),
         (3_600_000, 1, 0, 600_000, 3_000_000),
         (3_600_000, 1, 0, 3_600_001, 0),
+        (3_600_000, 1, 0, -86_400_000, 0),  # the clock was a day ahead at the last backup
+        (3_600_000, 1, 0, -500, 3_600_000),
+        (None, 1, 0, -86_400_000, None),
         (60_000, 3, 9, 0, 60_000),  # never later than the next scheduled backup
     ],
 )
