@@ -178,6 +178,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `record`: the hash of the current epoch record
     - `members`: the names of its members, by number. `id` is this replica's number.
     - `settled`: a quorum of the members holds the start of the epoch
+    - `documents_behind`: since its start, this replica has not had all documents of a quorum
     - `disk_free_bytes`: the free space on the disk of the data directory
     - `healthy`: this replica has committed recently, or is idle and could commit. Otherwise
       `illness` gives the reason.
@@ -209,6 +210,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     members: tuple[str, ...] = ()
     is_member: bool = False
     settled: bool = False
+    documents_behind: bool = False
     last_index: int = 0
     prepared_index: int = 0
     final_index: int = 0

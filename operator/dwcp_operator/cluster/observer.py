@@ -328,4 +328,5 @@ def _learner_report(status: StatusView) -> Report | None:
         mute=None,
         evidence=(),
         seen_at=utc_now(),
+        documents_behind=status.documents_behind,
     )

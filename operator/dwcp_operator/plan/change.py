@@ -122,7 +122,7 @@ def _advance(
     learners = tuple(m.name for m in joining if m.report is not None)
     if waits and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
-    if waits:
+    if waits := waits or _without_documents(wanted, observed):
         yield WaitFor(WaitReason.LEARNERS, tuple(waits))
     elif _is_safe(wanted, known.members, good):
         yield steps.OrderMembers(wanted.members)
@@ -138,6 +138,19 @@ def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
 def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     report = member.report
     return report is not None and agreed.final_index - report.applied_index <= LAG_MAX
+
+
+def _without_documents(wanted: Change, observed: Observed) -> list[str]:
+    """The next members that lack documents, unless enough others have them.
+
+    Documents are not in the log, and former members are not asked for them.
+    """
+    assert observed.membership is not None, "a change is wanted"
+    reports = {m.name: m.report for m in (*observed.members, *observed.joining) if m.report}
+    staying = [name for name in wanted.members if name in reports]
+    behind = [name for name in staying if reports[name].documents_behind]
+    needed = quorum(min(len(observed.membership.members), len(wanted.members)))
+    return behind if len(staying) - len(behind) < needed else []
 
 
 def _is_safe(wanted: Change, present: tuple[str, ...], good: set[str]) -> bool:

@@ -163,6 +163,7 @@ class Report:
     evidence: tuple[EvidenceSeen, ...]
     seen_at: str
     settled: bool = False
+    documents_behind: bool = False
     illness: str | None = None
     suspects: Mapping[str, str] = field(default_factory=dict)
     switch: SwitchSeen | None = None

@@ -10,7 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from dwcp.wire.quorum import liars
+from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
     EvidenceSummary,
@@ -57,7 +57,7 @@ def status(
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:
-        known |= _of_running(running)
+        known |= _of_running(running) | {"documents_behind": _lacks_documents(running)}
     return StatusView(
         cluster=config.cluster,
         namespace=config.namespace,
@@ -73,6 +73,12 @@ def status(
         started_at=started_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         **known,
     )
+
+
+def _lacks_documents(running: RunningReplica) -> bool:
+    record, roster = running.record, running.mesh.roster
+    count = sum(map(roster.is_member, running.documents.member.catch_up.done))
+    return count + (running.me is not None) < quorum(len(record.members), record.trust)
 
 
 def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> str | None:

@@ -390,3 +390,22 @@ def test_the_forecast_promises_nothing_without_a_quorum_or_while_paused() -> Non
     assert forecast(world.desired(), world.observed()) == waits
     paused = replace(World(7).desired(), paused=True)
     assert forecast(paused, World(7).observed()) == Forecast((), (WaitFor(WaitReason.PAUSED, ()),))
+
+
+@pytest.mark.parametrize(("leaving", "waits"), [(1, False), (4, True)])
+def test_members_leave_only_when_enough_others_have_the_documents(
+    leaving: int, waits: bool
+) -> None:
+    desired = replace(World(4).desired(), removals=frozenset(NAMES[:leaving]))
+    world = World(4, joining=tuple(f"demo-{4 + number}" for number in range(leaving)))
+    new = frozenset(world.joining)
+    world = replace(
+        world, volumes=world.volumes | new, running=world.running | new, invited=new, caught_up=new
+    )
+    observed = world.observed()
+    behind = tuple(
+        replace(m, report=replace(m.report, documents_behind=True)) for m in observed.joining
+    )
+    for joining, is_ordered in ((behind, not waits), (observed.joining, True)):
+        steps = plan(desired, replace(observed, joining=joining))
+        assert any(isinstance(step, OrderMembers) for step in steps) == is_ordered

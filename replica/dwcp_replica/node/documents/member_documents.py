@@ -57,6 +57,7 @@ from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
+from dwcp_replica.documents.catch_up import CatchUp
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
@@ -112,6 +113,7 @@ class MemberDocuments:
         self.ages: dict[str, Marks] = {}
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)
+        self.catch_up = CatchUp(self.gossip)
         self._throttle = Throttle()
         self._sending = Throttle()
         self._wasted = Throttle()
@@ -217,6 +219,8 @@ class MemberDocuments:
                 self._receipt_waiters.relay(link, receipts)
             case _:
                 self.gossip.receive(link, message, size_bytes, _now_ms())
+        if link < CLIENTS and isinstance(message, Digests | Versions | SyncMessage):
+            self.catch_up.note(link, message)
 
     def dropped(self, member: Link, size_bytes: int) -> None:
         """Messages of a member were dropped. They must not fill its window."""
@@ -444,6 +448,7 @@ class MemberDocuments:
     async def _tick_forever(self) -> None:
         while True:
             self.gossip.tick(_now_ms())
+            self.catch_up.tick(_now_ms())
             while self._held_back:
                 self._wake(self._held_back.pop())
             leveled = self.gossip.exchanges.convergence_ms

@@ -1,0 +1,47 @@
+"""A replica knows when it has received all documents of a peer."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dwcp.crdt import Store
+from dwcp.wire.documents.gossip import Digests, Version, Versions, decode_frame
+from dwcp.wire.documents.operations import SyncMessage
+from dwcp_replica.documents import Gossip
+from dwcp_replica.documents.catch_up import ASK_MS, CatchUp
+from support.client.documents import write
+from support.crdt.people import document, rules
+
+
+def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
+    member, learner = (Gossip(Store(rules()), lambda _: 0, lambda _: None) for _ in range(2))
+    catch_up, notes = CatchUp(learner), document("notes")
+    member.deliver(write(notes, "a"))
+    member.connect(1)
+    learner.connect(1)
+
+    def run(now_ms: int, *, syncs: bool) -> None:
+        catch_up.tick(now_ms)
+        for gossip in (member, learner):
+            gossip.tick(now_ms)
+        for _ in range(4):
+            while (frame := learner.next_frame(1, now_ms)) is not None:
+                member.receive(1, decode_frame(frame), len(frame), now_ms)
+            member.deliver(write(notes, "b"))
+            while (frame := member.next_frame(1, now_ms)) is not None:
+                message = decode_frame(frame)
+                if not isinstance(message, Digests) and (syncs or isinstance(message, Versions)):
+                    if isinstance(message, Versions):  # the member is always a step ahead
+                        ahead = tuple(Version(one.document, b"x" * 32) for one in message.versions)
+                        message = replace(message, versions=ahead)
+                    learner.receive(1, message, len(frame), now_ms)
+                    if isinstance(message, Versions | SyncMessage):
+                        catch_up.note(1, message)
+
+    for second in range(3):
+        run(second * ASK_MS, syncs=False)
+    assert not catch_up.done
+    for second in range(3, 30):
+        member.deliver(write(notes, "c"))
+        run(second * ASK_MS, syncs=True)
+    assert catch_up.done == {1}
