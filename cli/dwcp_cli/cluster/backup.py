@@ -226,7 +226,7 @@ def verify(
     key_file: Path | None,
     max_age_s: float | None,
 ) -> None:
-    """Check the backups in SOURCE by restoring them in memory. Needs no cluster."""
+    """Check the backups in SOURCE with a trial restore. Needs no cluster."""
     from dwcp_operator.backups.replay import verify_all
 
     genesis = genesis or _genesis_hash_in(data_dir)

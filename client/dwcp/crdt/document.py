@@ -214,8 +214,7 @@ class Document:
     def _read(self, operation: Operation) -> OperationBody:
         """Decode the body and check everything that doesn't depend on other operations."""
         # This comes first, so that a forged operation cannot make us decode a large body.
-        message = operation_signing_bytes(self._rules.genesis, operation.body)
-        if not self._rules.verifier.verify(operation.author, message, operation.sig):
+        if not self.is_signed_here(operation):
             raise Refused("signature", "the author's signature does not verify")
         try:
             body = decode_metered(operation.body)
@@ -443,7 +442,23 @@ class Document:
         self._rebuild(above)
         return stranded
 
-    def adopt(self, image: bytes) -> list[Operation]:
+    def restored_image(self) -> tuple[bytes, bytes]:
+        """The head and the image with which this document starts in a restored cluster.
+
+        Signatures are valid in one cluster only, so the image replaces all operations. Raises
+        Refused.
+        """
+        whole = ImageInput(self.name, self._rules, self._image, tuple(self._operations))
+        graph, state = decode_image(whole.image())
+        graph.restart()
+        return graph.head_hashes()[0], encode_image(graph, state)
+
+    def is_signed_here(self, operation: Operation) -> bool:
+        """True if the operation's signature is valid in this cluster."""
+        message = operation_signing_bytes(self._rules.genesis, operation.body)
+        return self._rules.verifier.verify(operation.author, message, operation.sig)
+
+    def adopt(self, image: bytes | None) -> list[Operation]:
         """Use an agreed image instead of operations that were deleted before they arrived here.
 
         The caller has checked the image's digest. Returns operations that cannot follow the image:

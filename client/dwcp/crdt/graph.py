@@ -16,10 +16,13 @@ import heapq
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from msgspec import Struct
 
 from dwcp.wire.signing import Count, Hash, PublicKey, digest
+
+NO_AUTHOR: Final = bytes(32)
 
 Order = tuple[int, bytes, bytes]
 """(lamport, author, hash): a total order in which each operation comes after its predecessors."""
@@ -127,6 +130,18 @@ class Graph:
         self._epoch.append(links.epoch)
         self._note_author(author, number, links.counter)
         return number
+
+    def restart(self) -> None:
+        """Prepare the graph for a restored cluster, whose epochs start at 0 again.
+
+        One operation without edits or author becomes the only head. So any number of heads fits a
+        frontier, and no edit of the old cluster follows it.
+        """
+        latest = self.latest(NO_AUTHOR)
+        counter = 1 if latest is None else self._counter[latest] + 1
+        links = Links(NO_AUTHOR, counter, max(self._lamport) + 1, 0)
+        self.add(digest("document-restored", self.state()), tuple(self.heads), links)
+        self._epoch = array("q", [0]) * len(self._epoch)
 
     def _number_of(self, author: bytes) -> int:
         known = self._author_numbers.setdefault(author, len(self._authors))

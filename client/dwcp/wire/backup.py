@@ -2,11 +2,18 @@
 
 A backup is a sequence of parts. Each part is preceded by its length (4 bytes, big endian):
 
-    BackupHead, BackupRecords ..., BackupEntries ..., BackupEnd
+    BackupHead, BackupRecords ..., BackupEntries ..., DOCUMENTS, BackupEnd
 
 An incremental backup continues the backup before it, and takes the place of its BackupEnd:
 
-    BackupEpochs, BackupEntries ..., BackupEnd
+    BackupEpochs, BackupEntries ..., DOCUMENTS, BackupEnd
+
+DOCUMENTS is BackupWitnesses, and then for each document, in the order of their names:
+
+    BackupDocument, BackupImage ..., BackupOperations ...
+
+An incremental backup leaves out the images and operations that its chain already has. A member
+sends its state and its documents separately, each with a BackupEnd.
 
 A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
 
@@ -18,23 +25,26 @@ of the cluster's genesis:
 - A stable checkpoint's certificate contains the digest of the state.
 - The hash chain links the entries above the checkpoint to a certificate or to the start of an
   epoch.
+- Authors sign the operations of documents, and the state contains the digests of their images.
+- Members sign which versions of which documents they have.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import SignedGenesis
-from dwcp.wire.signing import ZERO_HASH, Count, Scope, Signature
+from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 PART_BYTES_MAX: Final = 32 * 1024 * 1024
 PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
@@ -79,6 +89,55 @@ class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
     headers: tuple[Header, ...]
 
 
+class Witness(Struct, frozen=True, array_like=True):
+    """A member's statement of all documents that it had at `at_ms` (Unix milliseconds).
+
+    `inventory` is the digest of their names and versions.
+    """
+
+    key: PublicKey
+    at_ms: Annotated[int, Meta(ge=0, le=2**47)]
+    inventory: Hash
+    sig: Signature
+
+    def signing_bytes(self, genesis: bytes) -> bytes:
+        """The bytes that the member signs. `genesis` is the hash of the genesis record."""
+        payload = self.at_ms.to_bytes(8, "big") + self.inventory
+        return Scope(genesis, ZERO_HASH).signing_bytes("backup-witness", payload)
+
+
+class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
+    """The start of the documents: the members whose edits are all in the backup."""
+
+    witnesses: tuple[Witness, ...]
+
+
+class HeldVersion(Struct, frozen=True, array_like=True):
+    """What a witness has of a document: the digest of its image (or of no bytes), and its heads."""
+
+    image: Hash
+    heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_HEADS)]
+
+
+class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):
+    """The start of one document, and its version at each witness, or None if it lacks it."""
+
+    name: DocumentName
+    versions: tuple[HeldVersion | None, ...]
+
+
+class BackupImage(Struct, frozen=True, array_like=True, tag="backup-image"):
+    """The next piece of the document's image."""
+
+    data: bytes
+
+
+class BackupOperations(Struct, frozen=True, array_like=True, tag="backup-operations"):
+    """The document's next operations, in causal order."""
+
+    operations: tuple[Operation, ...]
+
+
 class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
     """The last part: the proof that the last entry is final.
 
@@ -89,7 +148,16 @@ class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
     certificate: Certificate | None
 
 
-BackupPart = BackupHead | BackupRecords | BackupEpochs | BackupEntries | BackupLinks | BackupEnd
+DocumentPart = BackupWitnesses | BackupDocument | BackupImage | BackupOperations
+BackupPart = (
+    BackupHead
+    | BackupRecords
+    | BackupEpochs
+    | BackupEntries
+    | BackupLinks
+    | DocumentPart
+    | BackupEnd
+)
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)

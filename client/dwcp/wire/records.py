@@ -205,6 +205,9 @@ class Origin(Struct, frozen=True, array_like=True):
     - `entry` is the hash of the log entry at `index`.
     - `state` is the digest of the initial state. In this digest, the new cluster's own genesis hash
       is replaced by zeros.
+    - `revision` is the new cluster's first revision. All earlier ones are compacted.
+    - `data_bytes` is how much of the quota the initial state uses. `size_bytes` includes its old
+      history, which the members still have to delete. `documents_bytes` is the documents' size.
     - `loss` says which data may be lost, as confirmed by the admin after a loss of the quorum.
       Otherwise it is empty.
     """
@@ -215,6 +218,10 @@ class Origin(Struct, frozen=True, array_like=True):
     index: Count
     entry: Hash
     state: Hash
+    revision: Count
+    data_bytes: Count
+    size_bytes: Count
+    documents_bytes: Count
     loss: Annotated[str, Meta(max_length=1024)] = ""
 
     def hash(self) -> bytes:

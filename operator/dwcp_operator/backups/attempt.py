@@ -19,12 +19,12 @@ from typing import Final
 from dwcp._client.directory import trust_in
 from dwcp._net.fetch_records import http_session
 from dwcp.errors import BadCluster
-from dwcp.wire.backup import BackupDamagedError, BackupHead, parts_of
+from dwcp.wire.backup import BackupDamagedError, BackupHead, framed, parts_of
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
-from dwcp_operator.backups import download
+from dwcp_operator.backups import documents, download
 from dwcp_operator.backups.catalog import Catalog, Chain
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
@@ -32,6 +32,7 @@ from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_replica.node.restore_backup import pieces_of
+from dwcp_replica.store.backup.documents import LOST
 
 _USE_VOLUMES: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
 RETRY_S: Final = 1.0
@@ -98,6 +99,8 @@ class Attempt:
         if policy.keep or policy.keep_days:
             self._prune(policy.keep or 1, policy.keep_days, on_removed)
         row["seconds"] = round(time.monotonic() - self._began_s, 3)
+        if "warning" in row:
+            self._warnings.insert(0, str(row["warning"]))
         if self._warnings:
             row["warning"] = "; ".join(self._warnings)[:1500]
         return row
@@ -138,14 +141,24 @@ class Attempt:
         return verified.row(self._catalog.storage.url(name), self._file.stat().st_size)
 
     def _fetch(self, chain: Chain | None) -> Verified:
-        """Download a full backup, or the next one of a chain. Tries one member after the other."""
-        record, members, index_min = asyncio.run(self._members())
+        """Download a full backup, or the next one of a chain."""
+        verified = self._fetch_once(chain)
+        # Members may have compacted a document at different times during the downloads.
+        return self._fetch_once(chain) if LOST in verified.warning else verified
+
+    def _fetch_once(self, chain: Chain | None) -> Verified:
+        """Get the documents from all members, and then the state from one after the other.
+
+        In this order, the state has the frontier of each image, and the epoch of each edit.
+        """
+        replay: Replay | None = self._replay(chain)
+        record, files, members, index_min = asyncio.run(self._members())
         witnesses = Witnesses(record)
         index_min = max(index_min, self._stored_index)
         problems = []
-        replay: Replay | None = None
         for member in members:
             replay = replay or self._replay(chain)
+            document_lists = replay.document_lists
             try:
                 asyncio.run(self._download(member, None if chain is None else replay.index))
                 replay.take(member.name, pieces_of(self._file))
@@ -159,13 +172,24 @@ class Attempt:
                 # A liar can send a valid but old backup, which would lack the latest writes.
                 if replay.index < index_min or replay.is_cut:
                     problem = f"it lacks the entries after {replay.index}"
+                elif replay.document_lists != document_lists:
+                    problem = "its state has documents in it"
                 elif problem is None and chain is None:
                     problem = witnesses.state_problem(replay, member)
                 if problem is None:
-                    return replay.finish()
+                    return self._add_documents(replay, files)
                 problems.append(f"{member.name}: {problem}")
             replay = None
         raise NotTakenError(f"no member sent a valid backup: {'; '.join(problems)}. {_USE_VOLUMES}")
+
+    def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
+        parts = documents.joined_parts(files, replay)
+        documents.insert(parts, self._file)
+        try:
+            replay.take("the members' documents", map(framed, (*parts, replay.end)))
+        except BackupError as error:
+            raise NotTakenError(str(error)) from None
+        return replay.finish()
 
     def _replay(self, chain: Chain | None) -> Replay:
         if chain is None:
@@ -173,7 +197,7 @@ class Attempt:
         replay = Replay(self._genesis.hash(), ends_s=self._began_s + CHAIN_S_MAX)
         return replay.read(self._catalog, chain)
 
-    async def _members(self) -> tuple[EpochRecord, list[Member], int]:
+    async def _members(self) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
         async with http_session() as http:
             try:
                 records = await fetch_chain(
@@ -181,7 +205,14 @@ class Attempt:
                 )
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
-            return records.current, *await download.members_of(http, records, self._trust)
+            record, folder = records.current, self._file.parent
+            try:
+                files = await download.download_documents(
+                    http, record, self._permit, folder, self._trust
+                )
+            except NotTakenError as error:
+                raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
+            return record, files, *await download.members_of(http, records, self._trust)
 
     async def _download(self, member: Member, after: int | None) -> None:
         async with http_session() as http:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import math
 import os
 import random
 import ssl
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,7 +24,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import liars
+from dwcp.wire.quorum import faults, liars
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
 
@@ -29,6 +32,9 @@ PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
 PIECE_BYTES: Final = 1024 * 1024
+DOCUMENTS_BYTES_MAX: Final = 1024**3
+DOCUMENTS_S_MAX: Final = 240.0
+STRAGGLERS_S: Final = 5.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
 _SHORT: Final = aiohttp.ClientTimeout(total=2.0)
 
@@ -53,9 +59,56 @@ async def download(
     after: int | None = None,
 ) -> None:
     """Save a member's backup, or only its log above `after`, unchecked. Raises NotTakenError."""
-    url = f"{member.client.rstrip('/')}/dwcp/v1/backup" + (
-        "" if after is None else f"?after={after}"
-    )
+    await _save(http, member, "" if after is None else f"?after={after}", permit, path, trust)
+
+
+async def download_documents(
+    http: aiohttp.ClientSession, record: EpochRecord, permit: bytes, folder: Path, trust: Trust
+) -> dict[bytes, Path]:
+    """Save the documents of every member that answers, by its key. Raises NotTakenError.
+
+    A quorum is not enough: an edit may be confirmed by f liars and one slow member. So the last f
+    members get some more time, but cannot make the backup wait for ever.
+    """
+    began_s, count = time.monotonic(), len(record.members)
+    files: dict[bytes, Path] = {}
+    problems: list[str] = []
+
+    async def save(member: Member) -> None:
+        file = folder / f"documents-{member.name}"
+        try:
+            await _save(http, member, "/documents", permit, file, trust, DOCUMENTS_BYTES_MAX)
+        except NotTakenError as error:
+            problems.append(str(error))
+        else:
+            files[member.identity] = file
+
+    with suppress(TimeoutError):
+        async with (
+            asyncio.timeout(DOCUMENTS_S_MAX) as limit,
+            as_answered(map(save, record.members)) as answers,
+        ):
+            for answer in answers:
+                await answer
+                if len(files) >= count - faults(count):
+                    more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
+                    ends_s = asyncio.get_running_loop().time() + more_s
+                    limit.reschedule(min(ends_s, limit.when() or ends_s))
+    if not files:
+        raise NotTakenError(f"no member sent its documents: {'; '.join(problems) or 'timed out'}")
+    return files
+
+
+async def _save(
+    http: aiohttp.ClientSession,
+    member: Member,
+    what: str,
+    permit: bytes,
+    path: Path,
+    trust: Trust,
+    bytes_max: float = math.inf,
+) -> None:
+    url = f"{member.client.rstrip('/')}/dwcp/v1/backup{what}"
     headers = {PERMIT_HEADER: base64.b64encode(permit).decode()}
     try:
         async with http.get(url, headers=headers, ssl=trust(member), timeout=_TIMEOUT) as response:
@@ -65,6 +118,8 @@ async def download(
             with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
                 async for piece in response.content.iter_chunked(PIECE_BYTES):
                     file.write(piece)
+                    if file.tell() > bytes_max:
+                        raise NotTakenError(f"{member.name} sends more than a member can hold")
                 file.flush()
                 os.fsync(file.fileno())
     except (aiohttp.ClientError, ssl.SSLError, TimeoutError) as error:

@@ -30,6 +30,7 @@ from dwcp_operator.backups import download
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.volumes import Volumes
 
+LOSS_LENGTH_MAX: Final = 1024
 _KEY_FILES: Final = ("admin.key", "client.key", "clients")
 
 
@@ -93,11 +94,14 @@ def draft_recovery(
     backup.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=backup.parent) as scratch:
         draft = Path(scratch) / "backup"
-        index = volumes.take(genesis, draft).origin.index
+        verified = volumes.take(genesis, draft)
+        index = verified.origin.index
         loss = (
             f"quorum lost: the volumes of {', '.join(volumes.used)} prove entries up to "
-            f"{index}; any later writes are lost, and so are all documents"
+            f"{index}; any later writes are lost"
         )
+        if verified.warning:
+            loss = f"{loss}; {verified.warning}"[:LOSS_LENGTH_MAX]
         yield Recovery(data_dir, new_dir, genesis, draft, index, loss)
 
 

@@ -1,9 +1,12 @@
-"""Verifies a chain of backups by restoring it in memory, and joins it into one backup.
+"""Verifies a chain of backups by restoring it into a temporary file, and joins it into one backup.
 
 To restore a point in time, entries are executed up to the first one with a later time. From there
 to the end of that file, only the headers are kept: they lead to a certificate, which proves the
 executed entries. That first later entry must exist. Without it, nothing shows that no write before
 the point in time is missing.
+
+Edits of documents have no time. A point in time has the documents that the members had at the last
+backup before it, and the edits that came through the log since.
 """
 
 from __future__ import annotations
@@ -11,12 +14,14 @@ from __future__ import annotations
 import math
 import os
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO, Self
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final, Self
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import (
@@ -26,27 +31,41 @@ from dwcp.wire.backup import (
     BackupHead,
     BackupLinks,
     BackupPart,
+    BackupWitnesses,
+    DocumentPart,
     framed,
     parts_of,
 )
 from dwcp.wire.chain import Entry
 from dwcp.wire.records import Origin
+from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
 from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.first_revision import first_revision
+from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer, batch_of
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.backup.documents import time_of
 from dwcp_runtime.files import replacing
+
+CLOCK_SKEW_S_MAX: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What a backup restores. `wall_ms` is the leader's clock in its last entry."""
+    """What a backup restores. `wall_ms` is the leader's clock in its last entry.
+
+    The members read the documents at `documents_ms`. `warning` says why edits may be missing.
+    """
 
     origin: Origin
     revision: int
     records: int
     wall_ms: int
+    documents: int
+    documents_ms: int
+    warning: str
 
     def row(self, file: str, size_bytes: int) -> dict[str, object]:
         """The fields that commands print about this backup."""
@@ -58,12 +77,17 @@ class Verified:
             "revision": self.revision,
             "time": time_text(self.wall_ms / 1000),
             "records": self.records,
+            "documents": self.documents,
+            "documentsTime": time_text(self.documents_ms / 1000),
             "bytes": size_bytes,
+            **({"warning": self.warning} if self.warning else {}),
         }
 
 
 class Replay:
-    """Restores files in memory, up to the time `at_ms`, and writes what it uses to `out`.
+    """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
+
+    With `starts_cluster`, the origin has a first revision that was never used.
 
     Methods raise BackupError, also once the monotonic clock passes `ends_s`. After an error the
     object cannot be used again.
@@ -75,9 +99,19 @@ class Replay:
         at_ms: int | None = None,
         out: BinaryIO | None = None,
         ends_s: float = math.inf,
+        *,
+        starts_cluster: bool = False,
     ) -> None:
         machine = load_machine(os.environ.get("DWCP_MACHINE"))
-        self.importer = Importer(MemoryRecords(), Ed25519Verifier(), machine)
+        # The state is not encrypted. Its file has no name, so not even a crash leaves it behind.
+        with TemporaryDirectory() as scratch:
+            records = LmdbRecords(Path(scratch))
+        weakref.finalize(self, records.close, sync=False)
+        jump = first_revision if starts_cluster else lambda revision: revision + 1
+        self.importer = Importer(records, Ed25519Verifier(), machine, jump)
+        self._skips_documents = False
+        self.document_lists = 0
+        """How often the files so far have listed the documents."""
         self._genesis = genesis
         self._at_ms = at_ms
         self._out = out
@@ -98,7 +132,7 @@ class Replay:
             if (file := chain.files.get(number)) is None:
                 url = catalog.storage.url(chain.name(number))
                 raise BackupError(f"{url} is missing, and the later backups of its chain need it")
-            self.take(catalog.storage.url(file.name), catalog.read(file.name))
+            self.take_stored(catalog.storage.url(file.name), catalog.read(file.name))
             if self._reached:
                 return self
         if self._at_ms is not None:
@@ -106,12 +140,19 @@ class Replay:
             raise BackupError(f"{catalog.storage.url(chain.last.name)} ends at {end}")
         return self
 
+    def take_stored(self, label: str, pieces: Iterable[bytes]) -> None:
+        """Restore one stored file. Unlike a member's download, it must list the documents."""
+        before = self.document_lists
+        self.take(label, pieces)
+        if self.document_lists == before:
+            raise BackupError(f"{label}: the documents are missing")
+
     def take(self, label: str, pieces: Iterable[bytes]) -> None:
         """Restore one file. `label` names it in errors."""
         try:
             for part in parts_of(pieces):
                 self.take_part(part)
-        except (BackupError, BackupFaultError, BackupDamagedError) as error:
+        except (BackupError, BackupFaultError, BackupDamagedError, DiskFull) as error:
             raise BackupError(f"{label}: {error}") from None
 
     def take_part(self, part: BackupPart) -> None:
@@ -121,10 +162,21 @@ class Replay:
 
     def finish(self) -> Verified:
         """End the restore after the last file."""
-        self._use(self.end)
+        try:
+            self._use(self.end)
+        except BackupFaultError as error:
+            raise BackupError(str(error)) from None
         importer = self.importer
         assert importer.origin is not None, "a whole backup was read"
-        return Verified(importer.origin, importer.revision, importer.count, importer.wall_ms)
+        return Verified(
+            importer.origin,
+            importer.revision,
+            importer.count,
+            importer.wall_ms,
+            len(importer.images),
+            importer.documents.at_ms or 0,
+            importer.documents.warning,
+        )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
         if time.monotonic() > self._ends_s:
@@ -146,8 +198,24 @@ class Replay:
                 self.importer.prove(part)
                 self._check_start(self.importer.wall_ms)
                 self.end = part
+            case BackupWitnesses():
+                self.document_lists += 1
+                self._skips_documents = self._is_too_late(part)
+                if not self._skips_documents:
+                    yield part
             case _:
-                yield part
+                if not (self._skips_documents and isinstance(part, DocumentPart)):
+                    yield part
+
+    def _is_too_late(self, part: BackupWitnesses) -> bool:
+        """True if these documents may have edits after `at_ms`."""
+        if self._at_ms is None or not (self._reached or time_of(part.witnesses) > self._at_ms):
+            return False
+        if self.document_lists > 1:
+            return True
+        if any(witness.inventory != ZERO_HASH for witness in part.witnesses):
+            raise BackupError("it begins after that time")
+        return False  # documents are never deleted, so there were none before either
 
     def _check_start(self, wall_ms: int) -> None:
         if self._at_ms is not None and wall_ms > self._at_ms:
@@ -187,7 +255,8 @@ def verify_all(
         except BackupError as error:
             problems.append(str(error))
             continue
-        newest_s = max(newest_s, chain.last.written_s)
+        if chain.last.written_s <= time.time() + CLOCK_SKEW_S_MAX:  # or it would stay new for long
+            newest_s = max(newest_s, chain.last.written_s)
         on_verified(verified.row(catalog.storage.url(chain.last.name), chain.size_bytes))
     if max_age_s is not None and time.time() - newest_s > max_age_s:
         problems.append(f"no good backup was written in the last {max_age_s:.0f} s")
@@ -207,7 +276,8 @@ def assemble(
     for chain in reversed(chains):
         try:
             with replacing(path) as out:
-                return Replay(genesis, at_ms, out).read(catalog, chain).finish()
+                replay = Replay(genesis, at_ms, out, starts_cluster=True)
+                return replay.read(catalog, chain).finish()
         except BackupError as error:
             problems.append(str(error))
     raise BackupError("; ".join(problems))

@@ -8,19 +8,24 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO
 
+from dwcp.crdt import Rules
 from dwcp.wire.backup import BackupEntries, BackupLinks, BackupPart
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
+from dwcp_operator.backups.documents import union
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_replica.node.machines import load_machine
-from dwcp_replica.node.stopped_member import backup_of, volumes_in
+from dwcp_replica.node.stopped_member import backup_of, documents_of, volumes_in
+from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
 
 
 class _TimeLimitExceeded(BaseException):
@@ -48,6 +53,7 @@ class Volumes:
     option: str
     warn: Warn
     used: list[str] = field(default_factory=list)
+    _held: list[tuple[list[Holding], Signer]] | None = None
 
     def take(self, genesis: EpochRecord, file: Path) -> Verified:
         """Write the newest backup of any volume to `file`. Raises BackupError, OSError."""
@@ -113,7 +119,30 @@ class Volumes:
                 f"it has a checkpoint at entry {replay.index}, and cannot go back further: use "
                 f"{self.option} {replay.index} or higher"
             )
+        for part in self._documents(replay):
+            replay.take_part(part)
         return replay.finish()
+
+    def _documents(self, replay: Replay) -> Iterator[BackupPart]:
+        """Join the documents of all volumes, also of those whose state cannot be used."""
+        documents = replay.importer.documents
+        if self._held is None:
+            self._held = list(self._read_documents(documents.rules))
+        sources = {signer.public_key: holdings.copy for holdings, signer in self._held}
+        joined = holdings_of(union(sources, replay))
+        # The members do not run, so we sign for them, and only what could be verified.
+        genesis, now_ms = documents.rules.genesis, int(time.time() * 1000)
+        signed = (witness_of(joined, genesis, signer, now_ms) for _, signer in self._held)
+        witnesses = list(filter(documents.is_witness, signed))
+        for_all = (replace(one, versions=one.versions * len(witnesses)) for one in joined)
+        return document_parts(witnesses, for_all)
+
+    def _read_documents(self, rules: Rules) -> Iterator[tuple[list[Holding], Signer]]:
+        for volume in volumes_in(self.path):
+            try:
+                yield documents_of(volume, rules)
+            except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
+                self.warn(f"the documents of {volume} are not used: {error}")
 
     def _use(self, replay: Replay, part: BackupPart) -> None:
         if not isinstance(part, BackupEntries):

@@ -46,6 +46,7 @@ from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_ob
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
+from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.rules import size_bytes
@@ -481,6 +482,8 @@ class KubePlatform:
         if origin.genesis.hex() != wanted.genesis_hash:
             problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
             return ServedBackup(Source.STARTING, problem=problem)
+        if (misfit := restore_problem(origin, self.state.cluster.spec)) is not None:
+            return ServedBackup(Source.STARTING, problem=misfit)
         accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
         return ServedBackup(Source.SERVING, accepted)
 

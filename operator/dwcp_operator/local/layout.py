@@ -25,6 +25,7 @@ from dwcp_operator.local.errors import (
     NotADataDirectoryError,
     RefusedChangeError,
 )
+from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
@@ -293,6 +294,8 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
         from dwcp_operator.local.restore import origin_of  # loads half of the replica
 
         path, origin = origin_of(source)
+        if (problem := restore_problem(origin, wanted.spec)) is not None:
+            raise RefusedChangeError(problem)
         replace_file(layout.backup, str(path).encode())
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
     chosen = ports.choose(2 * len(names))

@@ -11,12 +11,14 @@ from dataclasses import replace
 
 import msgspec
 
-from dwcp.wire.records import EpochRecord, Parameters, Protocol
+from dwcp.wire.members.volume import MIB, documents_file_bytes
+from dwcp.wire.records import EpochRecord, Origin, Parameters, Protocol
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved, ModeRule
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.store import Compaction
+from dwcp_operator.resource.store import quota_bytes as largest_quota
 
 
 def parameters_of(
@@ -39,6 +41,25 @@ def parameters_of(
         keep_ms=compaction.keep_ms,
         keep_revisions=compaction.revisions or 0,
     )
+
+
+def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
+    """Why a backup does not fit into a cluster with this spec, or None if it does."""
+    quota_bytes = spec.quota_bytes
+    # The history takes room too until it is deleted, but only on the volume.
+    volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2
+    for what, size_bytes, bytes_max in (
+        ("data", origin.data_bytes, quota_bytes),
+        ("documents", origin.documents_bytes, documents_file_bytes(quota_bytes) // 2),
+        ("data and history", origin.size_bytes, volume_bytes),
+    ):
+        if size_bytes > bytes_max:
+            return (
+                f"the backup has {-(-size_bytes // MIB)} MiB of {what}, and the cluster has room "
+                f"for {bytes_max // MIB} MiB: use the spec.storage.size and spec.quota of the "
+                "cluster that was backed up, or larger ones"
+            )
+    return None
 
 
 def protocol_for(record: EpochRecord, wanted: Parameters) -> Protocol:

@@ -1,9 +1,11 @@
-"""GET /dwcp/v1/backup: all data of this replica. Requires a permit from the admin.
+"""GET /dwcp/v1/backup: the state of this replica. Requires a permit from the admin.
 
 The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
 open snapshot makes the state's file grow.
 
 With `?after=INDEX` the answer is an incremental backup: only the log entries above that index.
+
+GET /dwcp/v1/backup/documents sends this replica's documents. A backup joins those of all members.
 """
 
 from __future__ import annotations
@@ -19,15 +21,23 @@ import msgspec
 from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import FORMAT, PERMIT_MS_MAX, BackupHead, Permit, framed
+from dwcp.wire.backup import (
+    FORMAT,
+    PERMIT_MS_MAX,
+    BackupEnd,
+    BackupHead,
+    BackupPart,
+    Permit,
+    framed,
+)
 from dwcp.wire.chain import Entry
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp_replica.api.host import Host
+from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup import ViewLostError, full_parts, incremental_parts
-from dwcp_replica.store.records import View
+from dwcp_replica.store.backup.documents import document_parts
 from dwcp_runtime.http_server import trust
 
 PERMIT_HEADER: Final = "DWCP-Permit"
@@ -74,11 +84,29 @@ class BackupHandler:
             if after is not None:
                 return await self._send_log(request, int(after), records, outline)
             head = BackupHead(FORMAT, genesis, records, outline.checkpoint, outline.body)
-            return await _send(request, head, outline, view)
+            return await _send(request, full_parts(head, outline, view))
         finally:
             self._busy = False
             if view is not None:
                 view.close()
+
+    async def documents(self, request: web.Request) -> web.StreamResponse:
+        """Stream all documents."""
+        genesis, records = self._host.genesis(), self._host.certified()
+        documents = self._host.documents()
+        if genesis is None or records is None or documents is None:
+            return self._problems.json(503, "not-running", "this replica is not running")
+        admin = (records[-1] if records else genesis).record.admin
+        shown = request.headers.get(PERMIT_HEADER, "")
+        if (problem := self._permit_problem(shown, admin)) is not None:
+            return self._problems.json(403, "permit", problem)
+        trust(request)
+        try:
+            holdings, witness = await documents.holdings()
+        except DocumentsBusyError:
+            return self._problems.json(503, "busy", "this replica's documents are busy")
+        parts = document_parts((witness,), holdings)
+        return await _send(request, itertools.chain(parts, (BackupEnd(None),)))
 
     async def _send_log(
         self,
@@ -128,13 +156,11 @@ class BackupHandler:
         return None
 
 
-async def _send(
-    request: web.Request, head: BackupHead, outline: Outline, view: View | None
-) -> web.StreamResponse:
+async def _send(request: web.Request, parts: Iterator[BackupPart]) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
     try:
-        for part in full_parts(head, outline, view):
+        for part in parts:
             await response.write(framed(part))
             await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
     except ViewLostError:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
+from dwcp.wire.backup import Witness
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents.gossip import ClientGossip
 from dwcp.wire.documents.operations import Receipt
@@ -20,6 +21,7 @@ from dwcp.wire.status import EvidenceView, StatusView
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.outline import Outline
+from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
 
 
@@ -130,6 +132,10 @@ class DocumentService(Protocol):
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """Apply operations. Returns receipts for the valid ones, once they are durable."""
+        ...
+
+    async def holdings(self) -> tuple[list[Holding], Witness]:
+        """A copy of all documents for a backup, and this member's signature on their list."""
         ...
 
     async def view(self, client: bytes, document: str) -> bytes | None:

@@ -14,24 +14,34 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from dwcp.crdt import Rules
+from dwcp.documents._sync.file import DocumentFile
+from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import FORMAT, BackupHead, BackupPart
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Signer
 from dwcp_replica.durable import DataDirectory, ForeignDirectory
-from dwcp_replica.durable.rekey import MEMBER, MemberFile
+from dwcp_replica.durable.rekey import KEY, MEMBER, MemberFile
 from dwcp_replica.node.startup import recover
 from dwcp_replica.store.backup import full_parts
+from dwcp_replica.store.backup.documents import Holding, holdings_of
 from dwcp_replica.store.machine import StateMachine
 
-_NOT_NEEDED = shutil.ignore_patterns("archive", "documents.db*", "lost+found", "*.tmp")
+_DOCUMENTS = "documents.db"
+_NOT_NEEDED = shutil.ignore_patterns("archive", f"{_DOCUMENTS}*", "lost+found", "*.tmp")
 
 
 def _left_out(folder: str, names: list[str]) -> set[str]:
-    """Also refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
     left_out = _NOT_NEEDED(folder, names)
-    for path in (Path(folder, name) for name in names if name not in left_out):
-        if path.is_symlink() or not (path.is_file() or path.is_dir()):
-            raise ForeignDirectory(f"{path.name} is not a regular file")
+    for name in set(names) - left_out:
+        _check_regular(Path(folder, name))
     return left_out
+
+
+def _check_regular(path: Path) -> None:
+    """Refuse links and devices: a link to /dev/zero would be copied until the disk is full."""
+    if path.is_symlink() or not (path.is_file() or path.is_dir()):
+        raise ForeignDirectory(f"{path.name} is not a regular file")
 
 
 def volumes_in(path: Path) -> list[Path]:
@@ -39,6 +49,16 @@ def volumes_in(path: Path) -> list[Path]:
     if (path / MEMBER).exists():
         return [path]
     return sorted(file.parent for file in path.glob(f"*/{MEMBER}"))
+
+
+def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
+    """Read a volume's documents without verifying them, and its key. Raises like `backup_of`."""
+    with TemporaryDirectory() as scratch:
+        for path in (volume / KEY, *volume.glob(f"{_DOCUMENTS}*")):
+            _check_regular(path)
+            shutil.copyfile(path, Path(scratch, path.name))
+        with closing(DocumentFile(Path(scratch, _DOCUMENTS))) as file:
+            return holdings_of(file.load(rules).store), Ed25519Signer.load(volume / KEY)
 
 
 def backup_of(

@@ -11,6 +11,7 @@
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
     17  client key                   Access: a client's permissions
+    17  32 zeros, client name        Access: those that a restore has left to this name
     18  (nothing)                    settings for documents
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers

@@ -43,7 +43,7 @@ from dwcp_replica.store.records import Records
 from dwcp_replica.store.refusals import Refusal, malformed
 from dwcp_replica.store.sessions import RefusalReason
 
-_MODES: Final = b"\x05"
+MODES: Final = b"\x05"
 REPORTS_LIVE: Final = 12
 """A report counts for this many measuring intervals."""
 _PPM: Final = 1_000_000
@@ -123,7 +123,7 @@ class ModeTable:
         self._records = records
         self._record = genesis
         first = Mode(self._policy.first)
-        data = records.get(_MODES)
+        data = records.get(MODES)
         self._first = ModeState(first, first if self._policy.forced else None)
         self.state = self._first if data is None else _decode(data)
         self._saved = data
@@ -181,7 +181,7 @@ class ModeTable:
             return
         data = encode(self.state)
         if data != self._saved:
-            self._records.set(_MODES, data)
+            self._records.set(MODES, data)
             self._saved = data
 
     def network(self, now_ms: int) -> Reach:

@@ -220,7 +220,7 @@ class Store:
         self._keys.leases.enter(record)
         self._keys.set_parameters(record.parameters)
         clients = frozenset(client.key for client in record.clients)
-        self._keys.access.set_clients(clients)
+        self._keys.access.set_clients(clients, record.clients)
         for former in self._refused.keys() - clients:
             del self._refused[former]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -11,21 +12,28 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 import yaml
 from click.testing import CliRunner
 
-from dwcp import SyncClient, errors
+from dwcp import Client, SyncClient, errors
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.documents.strategies import DocumentSettings
+from dwcp.wire.operations import Access, Grant
 from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.backups.encryption import write_key
 from dwcp_operator.local import manifest_edits
 from dwcp_operator.local.actions import LocalActions
 from support.cli.local import Local, local_cluster
+from support.replica.ports import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
+SETTINGS = DocumentSettings(author_bytes=123_456)
+RIGHTS = Access(admin=True, grants=(Grant(b"a", b"z", read=True, write=True),))
 _MAIN = "from dwcp_cli import main; main()"
 
 
@@ -64,9 +72,13 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
     try:
         dwcp("up", "--detach", "-f", file, "--data", old)
         dwcp("put", "--data", old, "key7", "value7")
+        dwcp("doc", "edit", "notes", "--append", "body=precious", "--data", old)
+        asyncio.run(_settings(old, change=True))
         row = json.loads(dwcp("backup", "create", "--data", old, "--to", tmp_path, "-o", "json"))
         backup = Path(row["file"])
-        assert "revision 2" in dwcp("backup", "verify", backup, "--data", old)
+        dwcp("put", "--data", old, "key7", "is not in the backup")
+        verified = json.loads(dwcp("backup", "verify", backup, "--data", old, "-o", "json"))
+        assert (verified["revision"], verified["documents"]) == (2, 1)
         assert "not to 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
         output = dwcp("recover", "--data", old, "--to", third, code=4)
         assert "which is a quorum" in output
@@ -74,9 +86,18 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
 
         source = {"file": str(backup), "genesisHash": row["genesis"]}
         file = manifest(tmp_path / "second.yaml", bootstrap={"backup": source})
-        dwcp("up", "--detach", "-f", file, "--data", new)
+        port = free_port()
+        dwcp("up", "--detach", "-f", file, "--data", new, "--gateway", port)
         assert "value7" in dwcp("get", "--data", new, "key7")
         dwcp("put", "--data", new, "after", "restore")
+        dwcp("doc", "edit", "notes", "--append", "body= and more", "--data", new)
+        resumed = {"create_request": {"key": "a2V5Nw==", "start_revision": 4}}
+        with urlopen(
+            f"http://127.0.0.1:{port}/v3/watch", json.dumps(resumed).encode(), 30
+        ) as watch:
+            answers = (json.loads(line)["result"] for line in watch)
+            cancelled = next(one for one in answers if one.get("canceled"))
+        assert int(cancelled["compact_revision"]) > 10**15
 
         _lose_two(new)
         output = dwcp("recover", "--data", new, "--to", third, code=1)
@@ -88,12 +109,23 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         dwcp("down", "--data", new)
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
         assert "restore" in dwcp("get", "--data", third, "after")
+        assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
+        assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
         chain = dwcp("verify-chain", "--data", third)
         assert "quorum lost: the volumes of small-0, small-1 prove" in chain
     finally:
         for data in (old, new, third):
             if (data / "cluster.json").exists():
                 dwcp("down", "--data", data)
+
+
+async def _settings(data: Path, *, change: bool = False) -> tuple[DocumentSettings, Access | None]:
+    key = Ed25519Signer.load(data / "client.key").public_key
+    async with Client.from_directory(data) as client:
+        if change:
+            await client.set_document_settings(SETTINGS)
+            await client.set_access(key, RIGHTS)
+        return await client.document_settings(), await client.access(key)
 
 
 def _lose_two(data: Path) -> None:
@@ -158,7 +190,7 @@ def test_the_data_survives_an_entry_that_never_ends(
         tree["metadata"]["annotations"]["example.com/owner"] = "ann"
         (old / "manifest.yaml").write_text(yaml.safe_dump(tree))
         output = dwcp(*recover, "--lose-above", stuck - 1, "-o", "json")
-        assert "and so are all documents" in output
+        assert "any later writes are lost" in output
         metadata = yaml.safe_load((new / "manifest.yaml").read_text())["metadata"]
         assert metadata["annotations"] == {"example.com/owner": "ann"}, "no order is repeated"
         assert contents(old / "members") == before

@@ -14,7 +14,15 @@ import pytest_asyncio
 from aiohttp import web
 from msgspec.structs import replace
 
-from dwcp.wire.backup import BackupEnd, BackupEntries, BackupLinks, BackupPart, framed, parts_of
+from dwcp.wire.backup import (
+    BackupEnd,
+    BackupEntries,
+    BackupLinks,
+    BackupPart,
+    BackupWitnesses,
+    framed,
+    parts_of,
+)
 from dwcp.wire.chain import Entry
 from dwcp.wire.epochs import Records
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -211,9 +219,10 @@ FORGERIES: dict[str, Callable[[tuple[Entry, ...], BackupEnd], list[BackupPart]]]
 }
 
 
-def forged(catalog: Catalog, how: str) -> bytes:
-    epochs, entries, end = parts_of(catalog.read(catalog.chains()[0].name(1)))
-    return b"".join(map(framed, [epochs, *FORGERIES[how](entries.entries, end)]))
+def forged(catalog: Catalog, how: str, *, is_stored: bool = False) -> bytes:
+    epochs, entries, documents, end = parts_of(catalog.read(catalog.chains()[0].name(1)))
+    *log, end = FORGERIES[how](entries.entries, end)
+    return b"".join(map(framed, [epochs, *log, *[documents] * is_stored, end]))
 
 
 @pytest.mark.parametrize("how", FORGERIES)
@@ -221,7 +230,9 @@ def test_the_key_is_not_enough_to_forge_a_backup(
     history: History, catalog: Catalog, tmp_path: Path, how: str
 ) -> None:
     when = at(times_of_writes(catalog)[b"k010"])
-    catalog.storage.write(catalog.chains()[0].name(1), encrypt([forged(catalog, how)], catalog.key))
+    catalog.storage.write(
+        catalog.chains()[0].name(1), encrypt([forged(catalog, how, is_stored=True)], catalog.key)
+    )
     run("verify", tmp_path, *history.options, code=1)
     run("export", tmp_path, *history.options, *when, "--to", tmp_path / "out", code=1)
 
@@ -234,7 +245,12 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
     (wanted,) = rows("verify", tmp_path / chain.name(1), *history.options)
     full, honest = (b"".join(catalog.read(chain.name(number))) for number in (0, 1))
     nothing_new = framed(list(parts_of([full]))[-1])
-    answers = [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new, honest]
+    *log, documents, end = parts_of([honest])
+    sent = b"".join(map(framed, (*log, end)))
+    answers = [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new, sent]
+    keys = {
+        f"{m.client}/dwcp/v1/backup/documents": m.identity for m in history.genesis.record.members
+    }
     claims = [10**9, wanted["index"], wanted["index"], 0]
     for file in catalog.storage.files():
         if file != chain.files[0]:
@@ -243,6 +259,9 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path.endswith("/status"):
             return web.json_response({"name": "demo-0", "appliedIndex": claims.pop()})
+        if request.path.endswith("/documents"):
+            own = tuple(one for one in documents.witnesses if one.key == keys[str(request.url)])
+            return web.Response(body=framed(BackupWitnesses(own)) + framed(BackupEnd(None)))
         if request.path.endswith("/backup"):
             return web.Response(body=answers.pop(0))
         return web.Response(body=msgspec.msgpack.encode(Records(())))

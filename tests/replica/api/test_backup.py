@@ -183,7 +183,7 @@ async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
         begun = imported(await take(cluster, cluster.places[2]))  # no checkpoint yet
         assert begun.origin is not None
         assert begun.origin.genesis == client.records.genesis.hash()
-        assert begun.revision == 26
+        assert begun.revision == origin.revision == 27
         await write(cluster, client, 25, 15)
         place = cluster.places[0]
         await cluster.stop(place)
@@ -193,7 +193,7 @@ async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
         again = imported(await take(cluster, cluster.places[3]))
         assert again.origin is not None
         assert again.origin.genesis == client.records.genesis.hash()
-        assert again.revision == 41
+        assert again.revision == 42
 
 
 @pytest.mark.slow

@@ -62,19 +62,42 @@ class FrontierFollower:
         except errors.DWCPError:
             return False
         frontier, document = agreed.frontier, self.owner.store.find(name)
+        is_foreign = _is_foreign(document, frontier)
         if frontier is None or image_digest(document.image or b"") == frontier.image:
-            return True
-        stranded = await self._collect(document, frontier)
-        if stranded is None:
+            if not is_foreign:
+                return True
+            stranded = document.adopt(None if frontier is None else document.image)
+        elif (collected := await self._collect(document, frontier)) is None:
             return False
+        else:
+            stranded = collected
         self.owner.store.put(document)
-        done = rebase(document, stranded, self.hooks.signer, self.epoch())
+        repeated = self._without_rolled_back(document, stranded) if is_foreign else stranded
+        done = rebase(document, repeated, self.hooks.signer, self.epoch())
         if done.edits_lost:
             _log.warning(
                 "%d offline changes of %r came too late and are lost", done.edits_lost, name
             )
         self.owner.save_rebased(document, stranded, done.operations)
         return True
+
+    def _without_rolled_back(
+        self, document: Document, stranded: list[Operation]
+    ) -> list[Operation]:
+        """Drop edits that the old cluster confirmed after its backup. The restore undid them."""
+        outbox = self.owner.outbox(document.name)
+        kept = [
+            one
+            for one in stranded
+            if outbox.status(one.hash()) == "local" or document.is_signed_here(one)
+        ]
+        if count := len(stranded) - len(kept):
+            _log.warning(
+                "the cluster was restored from a backup that lacks %d edits of %r",
+                count,
+                document.name,
+            )
+        return kept
 
     async def _collect(self, document: Document, frontier: Frontier) -> list[Operation] | None:
         graph = document.graph
@@ -85,3 +108,11 @@ class FrontierFollower:
         sources = self.owner.connected_members()
         image = await self.fetcher.fetch(sources, document.name, frontier.image)
         return None if image is None else document.adopt(image)
+
+
+def _is_foreign(document: Document, frontier: Frontier | None) -> bool:
+    """True if this copy is from before a restore. Its signatures are not valid any more."""
+    if frontier is None and document.image is not None:
+        return True
+    first = next(document.operations(), None)
+    return first is not None and not document.is_signed_here(first)

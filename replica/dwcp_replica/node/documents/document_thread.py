@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from dwcp.crdt import Operation
 from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
+from dwcp.wire.backup import Witness
 from dwcp.wire.documents.gossip import ClientGossip, GossipMessage, encode_gossip
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.documents.strategies import StrategyRule
@@ -43,6 +44,7 @@ from dwcp_replica.node.documents.frontier_voter import Agreed, FrontierVoter
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import KeyStore
+from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
 from dwcp_replica.store.layout import encode
 
@@ -56,6 +58,7 @@ RECEIPTS_MAX: Final = 4096
 """Beyond this many frames for a client, receipts are dropped. The client claims them again."""
 STOP_S_MAX: Final = 5.0
 _LOG: Final = "log"
+_BACKUPS: Final = "backups"
 _STRANGERS: Final = "strangers"
 
 T = TypeVar("T")
@@ -265,6 +268,16 @@ class DocumentThread:
         size_bytes = sum(len(operation.body) for operation in operations)
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
+
+    async def holdings(self) -> tuple[list[Holding], Witness]:
+        """See DocumentService."""
+
+        async def copy() -> tuple[list[Holding], Witness]:
+            member, now_ms = self.member, int(time.time() * 1000)
+            holdings = holdings_of(member.store)
+            return holdings, witness_of(holdings, member.genesis.hash(), member.signer, now_ms)
+
+        return await self._run_in_turn(_BACKUPS, copy)
 
     async def view(self, client: bytes, document: str) -> bytes | None:
         """See DocumentService."""

@@ -10,6 +10,9 @@ log position on, on every replica.
 The epoch record lists the clients. Any other key has no permissions, even if it has an entry.
 Entries can be created before their client is added.
 
+A restored cluster usually has new keys. A restore therefore also stores each entry under its
+client's name, where it applies until the client's rights are next set.
+
 A lease belongs to the client that granted it. Whoever renews it, revokes it or attaches a key to it
 decides how long the owner's keys live. A client may do this only if it is the owner, or may write
 every key that the owner may write. Gateways with equal permissions thus share their leases. If the
@@ -18,7 +21,7 @@ owner is no longer a client, the permission to write the lease's keys is enough.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import starmap
 
@@ -45,6 +48,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
+from dwcp.wire.records import ClientIdentity
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
@@ -64,6 +68,8 @@ NOTHING = Access()
 _FOR_ALL_CLIENTS = (StatusRequest, AccessGetRequest, AccountsGetRequest, StrategiesGetRequest)
 """Any other operation without a rule of its own is for administrators."""
 
+_BY_NAME = ACCESS + bytes(32)
+
 _decode = decoder(Access)
 
 
@@ -76,12 +82,22 @@ class AccessTable:
         self._latest: tuple[bytes, Access | None] | None = None
         """The entry that was read last. All operations of an envelope need the same one."""
         self._leases = leases
+        self._by_name: dict[bytes, bytes] = {}
+        """The record with the restored rights of each client's name."""
         self.clients: frozenset[bytes] | None = None
         """The public keys of the current epoch's clients. None: permissions are not checked."""
 
-    def set_clients(self, clients: frozenset[bytes]) -> None:
+    def set_clients(self, clients: frozenset[bytes], names: Iterable[ClientIdentity] = ()) -> None:
         """Set the keys of the epoch's clients. All other keys have no permissions."""
         self.clients = clients
+        self._by_name = {one.key: _BY_NAME + one.name.encode() for one in names}
+        self._latest = None
+
+    def keep_by_name(self) -> None:
+        """Let the clients of a restored cluster inherit the rights of their names."""
+        for client, key in self._by_name.items():
+            if (data := self._records.get(ACCESS + client)) is not None:
+                self._records.set(key, data)
 
     def knows(self, client: bytes) -> bool:
         """True if the key belongs to a client."""
@@ -95,6 +111,8 @@ class AccessTable:
     def _entry(self, client: bytes) -> Access | None:
         if self._latest is None or self._latest[0] != client:
             data = self._records.get(ACCESS + client)
+            if data is None and client in self._by_name:
+                data = self._records.get(self._by_name[client])
             self._latest = (client, None if data is None else _decode(data))
         return self._latest[1]
 
@@ -105,6 +123,8 @@ class AccessTable:
     def set(self, request: AccessSetRequest) -> AccessSetResponse | Failure:
         """Change a client's entry. After a Failure, the caller must undo the change."""
         self._latest = None
+        if request.client in self._by_name:
+            self._records.remove(self._by_name[request.client])
         if request.access is None:
             self._records.remove(ACCESS + request.client)
             return AccessSetResponse()

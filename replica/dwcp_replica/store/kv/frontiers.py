@@ -6,6 +6,7 @@ the space that a lying member can use, without affecting other members.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -98,9 +99,19 @@ class FrontierTable:
         # Replicas accept an image by this digest alone, and delete operations for it. So honest
         # members must be among the voters (documents.md, Deleting old edits).
         if equal >= quorum(len(record.members), record.trust):
-            agreed = Agreed(vote.document, vote.frontier)
-            self._records.set(_record_key(vote.document), encode(agreed))
+            self._agree(vote.document, vote.frontier)
         return FrontierVoted()
+
+    def restart(self, frontiers: Mapping[str, Frontier]) -> None:
+        """Replace all frontiers and votes, in a state that is restored from a backup."""
+        for kind in (FRONTIER, VOTES):
+            for key in list(self._records.keys(kind, after(kind))):
+                self._records.remove(key)
+        for document, frontier in frontiers.items():
+            self._agree(document, frontier)
+
+    def _agree(self, document: str, frontier: Frontier) -> None:
+        self._records.set(_record_key(document), encode(Agreed(document, frontier)))
 
     def _forget_former_members(self, record: EpochRecord) -> None:
         """Delete the votes of replicas that are no longer members."""

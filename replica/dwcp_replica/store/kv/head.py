@@ -74,6 +74,13 @@ class KeyHead(Struct, array_like=True):
         self.compacted = revision
         self.marks = tuple(mark for mark in self.marks if mark[1] > revision)
 
+    def jump(self, revision: int) -> None:
+        """Continue at a later revision after a restore, as if all history was compacted."""
+        self.revision = revision
+        self.compact(revision)
+        # The old cluster granted more leases after the backup, and clients still know their ids.
+        self.leases_granted = max(self.leases_granted, revision)
+
     def collect_to(self, position: tuple[int, int]) -> None:
         """Record that the compacted events below a position have been deleted."""
         self.collected = position

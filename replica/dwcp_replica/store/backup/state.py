@@ -4,19 +4,24 @@ dwcp/wire/backup.py describes the format, and why a backup need not be trusted. 
 state is read from a view of the last saved checkpoint, node by node, so that only one part is in
 memory at a time.
 
-A restored state belongs to a new cluster. Keys, leases, permissions and the state of a user's
-machine are as they were after the last final entry, and the agreed time continues. Sessions are
-deleted, because signatures for the old cluster are not valid in the new one.
+A restored state belongs to a new cluster. It is as it was after the last final entry, except:
+
+- Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
+  same reason each document becomes an image, with an agreed frontier.
+- What the old members measured and voted for is deleted.
+- The revision jumps ahead, and all earlier ones are compacted.
 """
 
 from __future__ import annotations
 
+import errno
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from dwcp.crdt import Refused
 from dwcp.wire.backup import (
     FORMAT,
     BackupEnd,
@@ -26,8 +31,11 @@ from dwcp.wire.backup import (
     BackupLinks,
     BackupPart,
     BackupRecords,
+    BackupWitnesses,
+    DocumentPart,
 )
 from dwcp.wire.chain import Certificate, Entry, Header
+from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.envelope import Batch, batch_digest, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
@@ -36,12 +44,14 @@ from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.consensus.trie import ABSENT, child_hashes, child_place, entries_of, is_leaf
+from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
+from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import FAILED, OverruledError
 from dwcp_replica.store.machine import StateMachine
+from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
 
-PART_BYTES: Final = 1024 * 1024
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
 AHEAD_ENTRIES_MAX: Final = 1024
@@ -54,10 +64,6 @@ SESSIONS_END: Final = b"\x03"
 
 class ViewLostError(Exception):
     """The view had to be closed while it was being read. Start the backup again."""
-
-
-class BackupFaultError(Exception):
-    """The backup is not valid, or not the expected one. The message says what is wrong."""
 
 
 # --- writing --------------------------------------------------------------------------------------
@@ -129,12 +135,21 @@ def batch_of(entry: Entry) -> Batch:
 class Importer:
     """Restores a backup into empty records, part by part. Then `origin` names what was restored.
 
-    A restart before `settle` finds an incomplete state, and the restore has to begin again.
+    `jump` returns the new cluster's first revision, given the backup's last one. `images` are the
+    restored documents by name. A restart before `settle` finds an incomplete state, and the restore
+    has to begin again.
     """
 
     def __init__(
-        self, records: StateRecords, verifier: Verifier, machine: StateMachine | None = None
+        self,
+        records: StateRecords,
+        verifier: Verifier,
+        machine: StateMachine | None = None,
+        jump: Callable[[int], int] = lambda revision: revision + 1,
     ) -> None:
+        self._jump = jump
+        self._documents: DocumentImporter | None = None
+        self.images: dict[str, bytes] = {}
         self._records = records
         self._verifier = verifier
         self._machine = machine
@@ -162,6 +177,18 @@ class Importer:
         return self.flush().wall_ms
 
     @property
+    def documents(self) -> DocumentImporter:
+        """The documents so far. Raises BackupFaultError."""
+        if self._documents is None:
+            raise BackupFaultError("the backup has no head")
+        return self._documents
+
+    @property
+    def frontiers(self) -> dict[str, Frontier]:
+        """The documents' agreed frontiers after the last entry."""
+        return dict(self.flush().key_store.frontiers.all())
+
+    @property
     def checkpoint(self) -> Certificate | None:
         """The certificate of the state, or None if the entries start from the initial state."""
         return None if self._head is None else self._head.checkpoint
@@ -182,8 +209,11 @@ class Importer:
     def take(self, part: BackupPart) -> None:
         """Process the next part.
 
-        Raises BackupFaultError, and then the restored parts are useless.
+        Raises BackupFaultError, and OSError if the disk is full. Then the restored parts are
+        useless.
         """
+        if isinstance(part, BackupWitnesses) or not isinstance(part, DocumentPart):
+            self._end_documents()
         match part:
             case BackupHead():
                 self._begin(part)
@@ -201,6 +231,8 @@ class Importer:
                     self._link(header)
             case BackupEnd():
                 self._end(part)
+            case _:
+                self.documents.take(part)
 
     def look_ahead(self, entry: Entry) -> None:
         """Look for failure reports in an entry that `take` gets later. Raises BackupFaultError."""
@@ -234,6 +266,7 @@ class Importer:
         if problem is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
         self._head, self._chain = head, chain
+        self._documents = DocumentImporter(chain, self._verifier)
         self._top = head.genesis.record.start_hash
         if head.checkpoint is not None:
             self._check_checkpoint(head)
@@ -274,17 +307,27 @@ class Importer:
             raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
         if (problem := self._chain.extend(records)) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
+        self.documents.follow_epochs()
+
+    def _end_documents(self) -> None:
+        if self._documents is not None and self._documents.is_reading:
+            self._documents.check(self.frontiers)
+
+    def _save_some(self, size_bytes: int, commit: Callable[[], bool]) -> None:
+        """Write changes to the disk now and then, so that a large state need not fit in memory."""
+        self._unsaved_bytes += size_bytes
+        if self._unsaved_bytes >= SAVE_BYTES:
+            self._unsaved_bytes = 0
+            if not commit():
+                raise OSError(errno.ENOSPC, "no room on the disk for the backup's state")
 
     def _take_records(self, pairs: tuple[tuple[bytes, bytes], ...]) -> None:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for key, value in pairs:
             self._records.set(key, value)
-            self._unsaved_bytes += len(key) + len(value)
-            self.count += 1
-        if self._unsaved_bytes >= SAVE_BYTES:
-            self._unsaved_bytes = 0
-            self._records.commit()
+        self.count += len(pairs)
+        self._save_some(sum(len(key) + len(value) for key, value in pairs), self._records.commit)
 
     def _checked_store(self) -> Store:
         """Return the state at the checkpoint, after checking that it is complete and certified."""
@@ -369,9 +412,12 @@ class Importer:
             store.apply(header.index, batch_of(entry))
         except OverruledError as error:
             raise BackupFaultError(f"{error}: use the version that made the backup") from None
+        self.documents.log(store.key_store.take_documents())
+        self._save_some(len(entry.body) + HEADER_BYTES, store.commit)
 
     def prove(self, end: BackupEnd) -> None:
         """Check that all entries so far are final. More may follow. Raises BackupFaultError."""
+        self._end_documents()
         self.flush()
         if end.certificate is not None:
             header = end.certificate.header
@@ -398,15 +444,44 @@ class Importer:
                 "backup before this entry"
             )
         self.revision = store.revision
+        keys = store.key_store
+        keys.frontiers.restart(self._restart_documents())
+        store.enter(record)  # the newest clients, even if their epoch has no entry yet
+        keys.access.keep_by_name()
+        keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
         store.digest()  # this also writes everything to the records that was still in memory
         # No client can use the old sessions: its requests were signed for the old cluster.
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:
             self._records.remove(key)
         self._records.remove(FAILED)
+        self._records.remove(MODES)
         state = self._rewrite(ZERO_HASH)
         self.origin = Origin(
-            self._chain.genesis.hash(), record.epoch, record.hash(), index, top, state
+            self._chain.genesis.hash(),
+            record.epoch,
+            record.hash(),
+            index,
+            top,
+            state,
+            keys.revision,
+            keys.quota.data_bytes,
+            keys.quota.size_bytes,
+            sum(map(len, self.images.values())),
         )
+
+    def _restart_documents(self) -> dict[str, Frontier]:
+        """Make the documents' images. With their frontiers, the state's digest covers them."""
+        self.documents.merge_log()
+        frontiers = {}
+        for document in self.documents.store:
+            if len(document.graph):
+                try:
+                    head, image = document.restored_image()
+                except Refused as error:
+                    raise BackupFaultError(f"document {document.name!r}: {error}") from None
+                self.images[document.name] = image
+                frontiers[document.name] = Frontier((head,), image_digest(image))
+        return frontiers
 
     def _is_proven_without_certificate(self, index: int, top: bytes) -> bool:
         """True if this entry is the checkpoint's, or the one at which an epoch starts."""

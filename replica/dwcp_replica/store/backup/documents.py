@@ -1,0 +1,269 @@
+"""The documents in a backup. They are not part of the certified state, so they have other proofs.
+
+- *Nothing is forged.* Each operation has its author's signature. Each image has the digest that the
+  backup's state names as the document's frontier. If the members have compacted the document again
+  while the backup was taken, f+1 witnesses have signed the digest instead.
+- *Nothing is missing.* Each witness is a member that has signed the heads of all its documents. A
+  head's hash covers its whole history, and the backup must contain every head.
+
+An edit is confirmed by f+1 members, so it is in the backup unless more than f members lied or did
+not answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import median_high
+from typing import Final
+
+import msgspec
+
+from dwcp.crdt import Document, Operation, Rules, Store, document_of
+from dwcp.crdt.authors import EpochAuthors
+from dwcp.wire.backup import (
+    BackupDocument,
+    BackupEnd,
+    BackupImage,
+    BackupOperations,
+    BackupPart,
+    BackupWitnesses,
+    HeldVersion,
+    Witness,
+)
+from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.operations import DocumentRequest
+from dwcp.wire.quorum import faults, liars
+from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
+from dwcp_replica.store.backup.errors import BackupFaultError
+
+PART_BYTES: Final = 1024 * 1024
+OPERATION_OVERHEAD_BYTES: Final = 120
+NAMES_SHOWN_MAX: Final = 5
+LOST: Final = "no member had the agreed version"
+
+
+@dataclass(frozen=True, slots=True)
+class Holding:
+    """One document: each witness's version, an image, and operations in causal order."""
+
+    name: str
+    versions: tuple[HeldVersion | None, ...]
+    image: bytes | None
+    operations: Sequence[Operation]
+
+
+# --- writing --------------------------------------------------------------------------------------
+
+
+def holdings_of(documents: Iterable[Document]) -> list[Holding]:
+    """A copy of these documents for one witness. Any thread may read it."""
+    return [
+        Holding(one.name, (_version_of(one),), one.image, tuple(one.operations()))
+        for one in documents
+        if len(one.graph)
+    ]
+
+
+def _version_of(document: Document) -> HeldVersion:
+    return HeldVersion(image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS]))
+
+
+def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
+    """The digest that a witness signs: 32 bytes, and zeros if it has no documents."""
+    inventory = ZERO_HASH
+    for name, held in versions:
+        if held is not None:
+            inventory = digest(
+                "backup-inventory", inventory, name.encode(), held.image, *held.heads
+            )
+    return inventory
+
+
+def witness_of(holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_ms: int) -> Witness:
+    """Sign that these are all documents of a member, at a time in Unix milliseconds."""
+    inventory = inventory_of((one.name, one.versions[0]) for one in holdings)
+    unsigned = Witness(signer.public_key, at_ms, inventory, bytes(SIGNATURE_BYTES))
+    return msgspec.structs.replace(unsigned, sig=signer.sign(unsigned.signing_bytes(genesis)))
+
+
+def document_parts(
+    witnesses: Sequence[Witness], holdings: Iterable[Holding]
+) -> Iterator[BackupPart]:
+    """Generate the parts of a backup's documents."""
+    yield BackupWitnesses(tuple(witnesses))
+    for holding in holdings:
+        yield BackupDocument(holding.name, holding.versions)
+        image = holding.image or b""
+        for at in range(0, len(image), PART_BYTES):
+            yield BackupImage(image[at : at + PART_BYTES])
+        start = size = 0
+        for end, operation in enumerate(holding.operations, 1):
+            size += len(operation.body) + OPERATION_OVERHEAD_BYTES
+            if size >= PART_BYTES or end == len(holding.operations):
+                yield BackupOperations(tuple(holding.operations[start:end]))
+                start, size = end, 0
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding]:
+    """Join the parts that follow BackupWitnesses, without verifying. Raises BackupFaultError."""
+    head: BackupDocument | None = None
+    image, operations = bytearray(), list[Operation]()
+    for part in parts:
+        match part:
+            case BackupDocument(name, versions) if len(versions) == witnesses:
+                if head is not None:
+                    if name <= head.name:
+                        raise BackupFaultError("the documents are not in order")
+                    yield Holding(head.name, head.versions, bytes(image) or None, operations)
+                head, image, operations = part, bytearray(), []
+            case BackupImage(data) if head is not None:
+                image += data
+            case BackupOperations() if head is not None:
+                operations += part.operations
+            case BackupEnd():
+                pass
+            case _:
+                raise BackupFaultError("the documents' parts are not in order")
+    if head is not None:
+        yield Holding(head.name, head.versions, bytes(image) or None, operations)
+
+
+def time_of(witnesses: Sequence[Witness]) -> int:
+    """When the documents were read, in Unix milliseconds. One wrong clock of three is ignored."""
+    return median_high([one.at_ms for one in witnesses] or [0])
+
+
+def has_image(document: Document, frontier: Frontier | None) -> bool:
+    """True if the document starts from the image that the members have agreed on."""
+    return frontier is not None and image_digest(document.image or b"") == frontier.image
+
+
+def covers(document: Document, held: HeldVersion, frontier: Frontier | None) -> bool:
+    """True if the document has a witness's heads, or the agreed image has replaced its version."""
+    if all(head in document.graph for head in held.heads):
+        return True
+    return frontier is not None and held.image != frontier.image and has_image(document, frontier)
+
+
+class DocumentImporter:
+    """Verifies and merges the documents of a chain of backups.
+
+    - `at_ms`: when the members read the newest documents, or None if there were none so far
+    - `warning`: why these may lack confirmed edits, or ""
+    """
+
+    def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
+        self._chain = chain
+        self._authors = EpochAuthors(chain.records)
+        self.rules = Rules(chain.genesis.hash(), verifier, self._authors)
+        self.store = Store(self.rules)
+        self._parts: list[BackupPart] = []
+        self._logged: list[DocumentRequest] = []
+        self.at_ms: int | None = None
+        self.warning = ""
+
+    def follow_epochs(self) -> None:
+        """Accept the authors of all epochs that the backup has so far."""
+        for record in self._chain.records:
+            self._authors.add(record)
+
+    @property
+    def is_reading(self) -> bool:
+        """True if parts wait for `check`."""
+        return bool(self._parts)
+
+    def take(self, part: BackupPart) -> None:
+        """Keep a part for `check`."""
+        self._parts.append(part)
+
+    def log(self, requests: Iterable[DocumentRequest]) -> None:
+        """Keep edits that came through the log, until the documents before them are known."""
+        self._logged += requests
+
+    def is_attested(self, keys: Iterable[bytes]) -> bool:
+        """True if these keys include one of an honest current member."""
+        record = self._chain.current
+        count = len({member.identity for member in record.members}.intersection(keys))
+        return count > liars(len(record.members), record.trust)
+
+    def is_witness(self, witness: Witness) -> bool:
+        """True if a member of any epoch has signed this."""
+        signed = witness.signing_bytes(self.rules.genesis)
+        is_member = any(one.member_with(witness.key) is not None for one in self._chain.records)
+        return is_member and self.rules.verifier.verify(witness.key, signed, witness.sig)
+
+    def check(self, frontiers: Mapping[str, Frontier]) -> None:
+        """Verify and merge the parts that were taken. Raises BackupFaultError."""
+        (first, *parts), self._parts = self._parts, []
+        if not isinstance(first, BackupWitnesses) or not first.witnesses:
+            raise BackupFaultError("no member has signed the list of documents")
+        witnesses = first.witnesses
+        holdings = list(holdings_in(parts, len(witnesses)))
+        for number, witness in enumerate(witnesses):
+            if not self.is_witness(witness):
+                raise BackupFaultError("the list of documents has a signature that is not valid")
+            if (
+                inventory_of((one.name, one.versions[number]) for one in holdings)
+                != witness.inventory
+            ):
+                raise BackupFaultError("documents are missing: the members have signed others")
+        lost = set(frontiers)
+        for holding in holdings:
+            if self._merge(holding, witnesses, frontiers.get(holding.name)):
+                lost.discard(holding.name)
+        self.merge_log()
+        self.at_ms = time_of(witnesses)
+        self.warning = self._warning({one.key for one in witnesses}, sorted(lost))
+
+    def _merge(
+        self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier | None
+    ) -> bool:
+        """Merge one document. Returns whether it starts from a proven image."""
+        name, document = holding.name, self.store.find(holding.name)
+        image = image_digest(holding.image or document.image or b"")
+        versions = [
+            (w.key, held) for w, held in zip(witnesses, holding.versions, strict=True) if held
+        ]
+        # An image has no signatures of authors. Only its digest proves it.
+        is_proven = frontier is not None and frontier.image == image
+        is_proven |= self.is_attested(key for key, held in versions if held.image == image)
+        if holding.image is not None:
+            if not is_proven:
+                raise BackupFaultError(f"document {name!r} has an image that is not the agreed one")
+            document.adopt(holding.image)
+        for operation in holding.operations:
+            if reason := document.receive(operation).reason:
+                raise BackupFaultError(f"document {name!r} has an invalid edit ({reason})")
+        if not all(covers(document, held, frontier) for _, held in versions):
+            raise BackupFaultError(f"document {name!r} lacks edits that the members had")
+        self.store.put(document)
+        return is_proven
+
+    def merge_log(self) -> None:
+        """Merge the edits that came through the log. Invalid ones are ignored, as by a member."""
+        logged, self._logged = self._logged, []
+        for request in logged:
+            for data in request.operations:
+                with suppress(msgspec.DecodeError):
+                    if document_of(operation := decode_operation(data)) == request.document:
+                        self.store.receive(operation)
+
+    def _warning(self, keys: set[bytes], lost: list[str]) -> str:
+        members = self._chain.current.members
+        count, problems = sum(one.identity in keys for one in members), []
+        if count < len(members) - faults(len(members)):
+            problems.append(
+                f"the documents are from only {count} of {len(members)} members, so recent edits "
+                "may be missing"
+            )
+        if lost:
+            names = ", ".join(repr(name[:64]) for name in lost[:NAMES_SHOWN_MAX])
+            problems.append(f"{LOST} of {len(lost)} documents, so they are old or missing: {names}")
+        return "; ".join(problems)

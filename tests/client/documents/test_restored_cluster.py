@@ -1,0 +1,49 @@
+"""A client keeps its key and its file of documents, while its cluster is restored from a backup."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dwcp import Client
+from dwcp._client.directory import GENESIS_FILE
+from dwcp_operator.local.restore import origin_of
+from dwcp_operator.resource.cluster import BackupSource
+from support.backups.history import rows
+from support.client.documents import cluster, typed
+from support.replica.backups import from_backup
+
+
+@pytest.mark.slow
+async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
+    tmp_path: Path,
+) -> None:
+    file = tmp_path / "documents.db"
+    async with cluster(tmp_path / "old", "raft") as old:
+        (tmp_path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
+        old.tasks.operator.admin.save(tmp_path / "admin.key")
+        async with old.client(0, file) as ann:
+            typed(notes := ann.doc("notes"), "kept")
+            await notes.safe()
+            (row,) = await asyncio.to_thread(rows, "create", "--data", tmp_path, "--to", tmp_path)
+            with notes.edit() as edit:
+                edit.set("mistake", 1)
+            await notes.safe()
+    async with old.client(0, file) as ann:
+        typed(ann.doc("notes"), " offline")
+        typed(ann.doc("draft"), "new")
+
+    source = BackupSource(file=row["file"], genesisHash=row["genesis"])
+    new = from_backup(tmp_path / "new", *origin_of(source))
+    new.client, new.operator.clients = old.keys[0], old.keys
+    async with new:
+        await new.bootstrap()
+        for key, path in zip(old.keys, (file, None), strict=True):
+            async with Client.connect(new.genesis, key, document_file=path) as client:
+                notes, draft = client.doc("notes"), client.doc("draft")
+                await asyncio.gather(notes.synced(), draft.synced())
+                await asyncio.gather(notes.safe(), draft.safe())
+                assert (notes.view(), draft.view()) == ({"body": "kept offline"}, {"body": "new"})

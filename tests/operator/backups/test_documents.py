@@ -1,0 +1,230 @@
+"""The documents in a backup: joined from members that lag or lie, and then damaged."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dwcp.crdt import Document, Operation, Rules
+from dwcp.crdt.authors import EpochAuthors
+from dwcp.wire.backup import (
+    FORMAT,
+    BackupDocument,
+    BackupEnd,
+    BackupHead,
+    BackupImage,
+    BackupOperations,
+    BackupPart,
+    BackupRecords,
+    BackupWitnesses,
+    DocumentPart,
+    framed,
+)
+from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
+from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.envelope import Batch, batch_digest
+from dwcp_operator.backups.documents import joined_parts
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_replica.store import Store
+from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
+from support.client.members import Members
+
+KEYS = Members()
+GENESIS = KEYS.genesis.hash()
+RULES = Rules(GENESIS, KEYS.verifier, EpochAuthors([KEYS.genesis]))
+END = BackupEnd(None)
+
+
+def copy(text: str, name: str = "notes", compacted: int = 0) -> Document:
+    """One edit for each letter. Copies with the same first letters have the same first edits."""
+    document = Document(name, RULES)
+    for count, letter in enumerate(text, 1):
+        with document.edit(KEYS.client, 0) as edit:
+            edit.insert("body", count - 1, letter)
+        if count == compacted:
+            document.collect(document.heads)
+    return document
+
+
+def state(agreed: str = "") -> list[BackupPart]:
+    """A certified state in which the frontier of "notes" is after these letters."""
+    store, batch = Store(KEYS.genesis), Batch(1, ())
+    store.apply(1, batch)
+    if agreed:
+        notes = copy(agreed, compacted=len(agreed))
+        frontier = Frontier(tuple(notes.heads), image_digest(notes.image))
+        store.key_store.frontiers.restart({"notes": frontier})
+    body = msgspec.msgpack.encode(batch)
+    header = Header(0, 1, 1, batch_digest(body), KEYS.genesis.start_hash, bytes(64))
+    header = msgspec.structs.replace(
+        header, sig=KEYS.signers[0].sign(header.signing_bytes(KEYS.scope))
+    )
+    signed = vote_signing_bytes(KEYS.scope, "checkpoint", header, store.digest())
+    votes = tuple(VoteSig(n, KEYS.signers[n].sign(signed)) for n in range(3))
+    checkpoint = Certificate("checkpoint", header, store.digest(), votes)
+    head = BackupHead(FORMAT, KEYS.signed_genesis(), (), checkpoint, body)
+    return [head, BackupRecords(tuple(store.records()))]
+
+
+def replayed(*parts: BackupPart) -> Replay:
+    replay = Replay(GENESIS)
+    replay.take("the file", map(framed, (*parts, END)))
+    return replay
+
+
+def join(
+    folder: Path, before: Sequence[BackupPart], *held: list[Holding] | None, at_ms: int = 5000
+) -> list[BackupPart]:
+    """Add what the members send to a backup. None stands for a member that does not answer."""
+    files = {}
+    for signer, holdings in zip(KEYS.signers, held, strict=True):
+        if holdings is not None:
+            parts = document_parts([witness_of(holdings, GENESIS, signer, at_ms)], holdings)
+            file = files[signer.public_key] = folder / signer.public_key.hex()
+            file.write_bytes(b"".join(map(framed, (*parts, END))))
+    return [*before, *joined_parts(files, replayed(*before))]
+
+
+def has(*documents: Document) -> list[Holding]:
+    return holdings_of(documents)
+
+
+def restore(
+    parts: Iterable[BackupPart], at_ms: int | None = None
+) -> tuple[dict[str, str], Verified]:
+    """The text of each document in the restored cluster."""
+    replay = Replay(GENESIS, at_ms, io.BytesIO())
+    replay.take_stored("the file", map(framed, (*parts, END)))
+    verified, texts = replay.finish(), {}
+    for name, image in replay.importer.images.items():
+        document = Document(name, RULES)
+        document.adopt(image)
+        texts[name] = document.get("body", "text")
+    return texts, verified
+
+
+def forged() -> list[Holding]:
+    (holding,) = has(copy("abcX"))
+    *first, last = holding.operations
+    return [replace(holding, operations=[*first, Operation(last.author, last.body, bytes(64))])]
+
+
+LIES: dict[str, Callable[[], list[Holding] | None]] = {
+    "silent": lambda: None,
+    "empty": list,
+    "forged edit": forged,
+    "own image": lambda: has(copy("evil", compacted=4)),
+    "no image at all": lambda: [replace(has(copy("ab"))[0], image=b"\x93garbage")],
+    "heads that it withholds": lambda: [replace(has(copy("abcdef"))[0], operations=())],
+    "the same edits again": lambda: [
+        replace(h, operations=h.operations * 99) for h in has(copy("ab"))
+    ],
+}
+
+
+@pytest.mark.parametrize("agreed", ["", "ab"])
+@pytest.mark.parametrize("lie", LIES)
+def test_an_edit_that_only_one_honest_member_has_is_in_the_backup(
+    tmp_path: Path, lie: str, agreed: str
+) -> None:
+    newest = has(copy("abc", compacted=len(agreed)), copy("x", "other"))
+    parts = join(tmp_path, state(agreed), LIES[lie](), has(copy("a")), has(copy("ab")), newest)
+    texts, verified = restore(parts)
+    assert texts == {"notes": "abc", "other": "x"}
+    assert (verified.documents, verified.warning) == (2, "")
+    edits = sum(len(part.operations) for part in parts if isinstance(part, BackupOperations))
+    assert edits == 4 - len(agreed)
+
+
+def test_an_image_is_computed_if_no_member_has_followed_the_frontier_yet(tmp_path: Path) -> None:
+    held = has(copy("abcd", compacted=1))
+    texts, verified = restore(join(tmp_path, state("abc"), held, held, held, None))
+    assert (texts, verified.warning) == ({"notes": "abcd"}, "")
+
+
+def test_members_vouch_for_an_image_if_they_compact_during_the_backup(tmp_path: Path) -> None:
+    held, lie = has(copy("abc", compacted=2)), has(copy("evil", compacted=4))
+    texts, verified = restore(join(tmp_path, state("abcde"), lie, held, held, held))
+    assert (texts, verified.warning) == ({"notes": "abc"}, "")
+
+
+def test_a_backup_says_if_it_may_lack_edits(tmp_path: Path) -> None:
+    held = has(copy("a"))
+    _, verified = restore(join(tmp_path, state("abc"), held, None, None, None))
+    assert "from only 1 of 4 members" in verified.warning
+    assert "old or missing: 'notes'" in verified.warning
+
+
+def _without(kind: type) -> Callable[[BackupPart], BackupPart | None]:
+    return lambda part: None if isinstance(part, kind) else part
+
+
+def _last_edit_cut(part: BackupPart) -> BackupPart:
+    return BackupOperations(part.operations[:-1]) if isinstance(part, BackupOperations) else part
+
+
+def _other_image(part: BackupPart) -> BackupPart:
+    return BackupImage(copy("xy", compacted=2).image) if isinstance(part, BackupImage) else part
+
+
+def _older_heads(part: BackupPart) -> BackupPart:
+    if isinstance(part, BackupDocument):
+        return BackupDocument(part.name, has(copy("abc", compacted=2))[0].versions * 4)
+    return _last_edit_cut(part)
+
+
+def _later_time(part: BackupPart) -> BackupPart:
+    if isinstance(part, BackupWitnesses):
+        return BackupWitnesses(tuple(msgspec.structs.replace(w, at_ms=9) for w in part.witnesses))
+    return part
+
+
+@pytest.mark.parametrize(
+    ("change", "sentence"),
+    [
+        (_without(DocumentPart), "the documents are missing"),
+        (_without(BackupDocument | BackupImage | BackupOperations), "documents are missing"),
+        (_without(BackupWitnesses), "no member has signed"),
+        (_without(BackupImage), "lacks edits"),
+        (_last_edit_cut, "lacks edits"),
+        (_older_heads, "documents are missing"),
+        (_other_image, "not the agreed one"),
+        (_later_time, "signature that is not valid"),
+    ],
+)
+def test_missing_cut_and_changed_documents_are_noticed(
+    tmp_path: Path, change: Callable[[BackupPart], BackupPart | None], sentence: str
+) -> None:
+    parts = join(tmp_path, state("ab"), *[has(copy("abcd", compacted=2))] * 4)
+    with pytest.raises(BackupError, match=sentence):
+        restore(filter(None, map(change, parts)))
+
+
+def test_a_point_in_time_has_the_documents_of_the_last_backup_before_it(tmp_path: Path) -> None:
+    first = join(tmp_path, state("ab"), *[has(copy("abc", compacted=2))] * 4, at_ms=5000)
+    both = join(tmp_path, first, *[has(copy("abcd", compacted=2))] * 4, at_ms=7000)
+    assert [type(part) for part in both[len(first) :]] == [
+        BackupWitnesses,
+        BackupDocument,
+        BackupOperations,
+    ]
+    assert len(both[-1].operations) == 1
+    assert restore(both, 7000)[0] == {"notes": "abcd"}
+    texts, verified = restore(both, 6999)
+    assert (texts, verified.documents_ms) == ({"notes": "abc"}, 5000)
+    with pytest.raises(BackupError, match="begins after that time"):
+        restore(both, 4999)
+
+
+def test_a_document_with_many_heads_is_restored(tmp_path: Path) -> None:
+    notes = Document("notes", RULES)
+    for letter in "abcdefghijklmnopqrstuvwxyz":
+        notes.receive(*copy(letter).operations())
+    texts, _ = restore(join(tmp_path, state(), *[has(notes)] * 4))
+    assert texts == {"notes": notes.get("body", "text")}

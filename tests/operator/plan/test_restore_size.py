@@ -1,0 +1,32 @@
+"""A backup is restored only into a cluster that has room for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from dwcp.wire.members.volume import MIB
+from dwcp.wire.records import Origin
+from dwcp.wire.signing import ZERO_HASH
+from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.resource.cluster import ClusterSpec
+
+SPEC = ClusterSpec.model_validate({"storage": {"size": "1Gi"}, "quota": "100Mi"})
+
+
+@pytest.mark.parametrize(
+    ("sizes_mib", "sentence"),
+    [
+        ((100, 300, 10), None),
+        ((101, 101, 0), "101 MiB of data, and the cluster has room for 100 MiB"),
+        ((1, 900, 0), "900 MiB of data and history"),
+        ((1, 1, 60), "60 MiB of documents"),
+    ],
+)
+def test_a_backup_that_is_too_large_is_refused(
+    sizes_mib: tuple[int, ...], sentence: str | None
+) -> None:
+    sizes = (size * MIB for size in sizes_mib)
+    problem = restore_problem(
+        Origin(ZERO_HASH, 0, ZERO_HASH, 1, ZERO_HASH, ZERO_HASH, 2, *sizes), SPEC
+    )
+    assert problem is None if sentence is None else sentence in problem
