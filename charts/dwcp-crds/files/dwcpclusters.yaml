@@ -451,7 +451,8 @@ spec:
                 minimum: 10
               requestTimeout:
                 description: 'How long a request may take before members replace the primary: 100ms to
-                  60s. It must be longer than a request takes on your network.'
+                  60s. It must be longer than a request takes on your network. Overloaded members wait
+                  up to four times as long.'
                 type: string
                 default: 2s
                 pattern: ^[0-9]{1,6}(ms|s)$

@@ -223,7 +223,8 @@ class ClusterSpec(Model):
     """Number of log entries between two checkpoints."""
     request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = "2s"
     """How long a request may take before members replace the primary: 100ms to 60s. It must be
-    longer than a request takes on your network."""
+    longer than a request takes on your network. Overloaded members wait up to four times as
+    long."""
     fast_reads: bool = False
     """Let linearizable reads skip the log even if f members are slow or down. Writes then wait for
     a quorum of equal answers instead of f+1. By default, all members must answer such a read."""

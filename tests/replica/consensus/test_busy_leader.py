@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Final
+from pathlib import Path
+from typing import Final, get_args
 
 import pytest
 
 from dwcp.wire.members.peer import PreVote
 from dwcp.wire.records import Protocol, Trust
+from dwcp.wire.status import LeaderChangeReason
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.consensus.effects import Ready
+from dwcp_replica.consensus.effects import Ready, ViewChangeReason
 from dwcp_replica.node.engine.leader_changes import LeaderChanges
 from support.consensus.conversation import Conversation
 
+PAGE: Final = Path(__file__).resolve().parents[3] / "docs" / "reference" / "switching.md"
 TIMEOUT_MS: Final = 2000
 KINDS: Final = [("pbft", "Byzantine"), ("raft", "Byzantine"), ("raft", "Crash")]
 
@@ -133,6 +136,13 @@ def test_planned_changes_have_reasons_of_their_own(protocol: Protocol, followers
     cluster.wait(600)
     assert cluster.changes[0].counts == {"handover": 1, "epoch": 1, "protocol": 1}
     assert cluster.changes[3].counts == {followers: 1, "epoch": 1, "protocol": 1}
+
+
+def test_every_reason_is_known_and_explained() -> None:
+    """A reason that the status does not know would make the whole status unreadable."""
+    reasons = get_args(LeaderChangeReason)
+    assert set(ViewChangeReason) <= set(reasons)
+    assert [reason for reason in reasons if f"| `{reason}` |" not in PAGE.read_text()] == []
 
 
 def test_a_panic_is_the_reason_for_the_next_epochs_leader() -> None:
