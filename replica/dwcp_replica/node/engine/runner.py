@@ -525,7 +525,8 @@ class Engine:
 
     def _begin_next(self) -> None:
         following, store = self._next, self._store
-        if following is None or store.target is not None:
+        # Within an entry, the members would change their clients and quota at different requests.
+        if following is None or store.target is not None or store.in_entry:
             return
         if store.applied_index >= following.start_index:
             self._next = None
