@@ -398,9 +398,9 @@ class Store:
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
         self._has_garbage = self._keys.keys.has_garbage
-        self.modes = ModeTable(self._first_record, self.storage)
+        self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
-        self.failed = FailedSteps(self.storage)
+        self.failed: FailedSteps = FailedSteps(self.storage)
         keys = self._keys
         self.members = MemberOperations(self.modes, keys.frontiers, keys.leases, self.failed)
         if self.storage.target is not None:
@@ -541,10 +541,11 @@ class Store:
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         meter, limits = self._keys.meter, self._limits
         began, is_small = meter.used, self._spent.get(client, 0) > limits.entry_budget
-        revision, size_bytes = self.revision, self._keys.quota.size_bytes
+        revision = self.revision
+        self._keys.quota.begin_request()
         failing = self._known_failures.get(self._place, 0)
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
-        self._keys.compactor.make_room(self._keys.quota.size_bytes - size_bytes)
+        self._keys.compactor.make_room()
         cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._place, failing), revision)

@@ -23,8 +23,8 @@ from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
 
 EVENTS_PER_SLICE: Final = 512
-SLICES_PER_REQUEST: Final = 128
-"""Enough for the largest request, even if the history consists of the smallest events."""
+SLICES_PER_REQUEST: Final = 192
+"""Enough to free `quota.REQUEST_BYTES`, even if the history consists of the smallest events."""
 AHEAD_BYTES_MAX: Final = 32 * 1024
 """A request frees a little more than it must, so that most small ones need not compact."""
 STEPS: Final = 16
@@ -65,13 +65,13 @@ class Compactor:
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
         keys.collect(EVENTS_PER_SLICE)
 
-    def make_room(self, added_bytes: int) -> None:
-        """End a request that has added this much to the size."""
-        if added_bytes <= 0 or (excess_bytes := self._excess_bytes) <= 0:
-            return
+    def make_room(self) -> None:
+        """End the request that `Quota.begin_request` began."""
         keys, quota = self._keys, self._quota
+        if (needed_bytes := min(quota.added_bytes, self._excess_bytes)) <= 0:
+            return
         ahead_bytes = min(quota.history_bytes_max // 64, AHEAD_BYTES_MAX)
-        goal_bytes = quota.history_bytes - min(excess_bytes, added_bytes) - ahead_bytes
+        goal_bytes = quota.history_bytes - needed_bytes - ahead_bytes
         for _ in range(SLICES_PER_REQUEST):
             if (left_bytes := quota.history_bytes - goal_bytes) <= 0:
                 return

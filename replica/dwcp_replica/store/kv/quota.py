@@ -27,20 +27,30 @@ from dwcp_replica.store.undo import UndoRecords
 
 FULL_SIXTEENTHS: Final = 15
 RECOVERED_SIXTEENTHS: Final = 14
-REQUEST_BYTES: Final = 8 * 1024**2
+REQUEST_BYTES: Final = 4 * 1024**2
 """History is compacted after each request. Until then, the size may exceed the quota by this much.
 
-That is more than a request can add, unless it copies large values with `ignore_value`.
+That is more than a request's overwrites add, unless they copy large values with `ignore_value`.
 """
 
 
 class Quota:
-    """The size of the store, compared with `quota_bytes`. All its state is in the KeyHead."""
+    """The size of the store, compared with `quota_bytes`. Its lasting state is in the KeyHead."""
 
     def __init__(self, keys: Mvcc, records: UndoRecords, quota_bytes: int) -> None:
         self._keys = keys
         self._records = records
         self.quota_bytes = quota_bytes
+        self._start_bytes = 0
+
+    def begin_request(self) -> None:
+        """Note the size before a request."""
+        self._start_bytes = self.size_bytes
+
+    @property
+    def added_bytes(self) -> int:
+        """How much the current request has added to the size."""
+        return self.size_bytes - self._start_bytes
 
     @property
     def head(self) -> KeyHead:
@@ -71,7 +81,9 @@ class Quota:
     def free_bytes(self) -> int:
         """How much writes can add before `admit` may refuse one."""
         for_data = self._data_bytes_max(is_full=False) - self.data_bytes
-        return min(for_data, self.quota_bytes + REQUEST_BYTES - self.size_bytes)
+        # After the quota was lowered, the history needs a while to shrink. Writes go on meanwhile.
+        size_bytes_max = max(self.quota_bytes, self._start_bytes) + REQUEST_BYTES
+        return min(for_data, size_bytes_max - self.size_bytes)
 
     @property
     def is_full(self) -> bool:

@@ -8,6 +8,7 @@ from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutReque
 from dwcp_replica.store import Store
 from dwcp_replica.store.kv import mvcc
 from dwcp_replica.store.kv.compaction import EVENTS_PER_SLICE, MARKS_MAX, STEPS
+from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from support.store.small_store import MIB, SmallStore
 
 PUT = PutRequest(b"k", b"v")
@@ -94,6 +95,17 @@ def test_a_smaller_quota_trims_the_history_without_requests() -> None:
     assert log.run(PUT) == (PutResponse(),)
     assert log.settle() > 0
     assert MIB // 8 < log.quota.size_bytes < MIB // 4
+
+
+def test_overwrites_go_on_while_the_history_is_far_above_a_new_quota() -> None:
+    log, large = SmallStore(), PutRequest(b"k", bytes(MIB))
+    log.run(*[PUT] * 3 * EVENTS_PER_SLICE)
+    for _ in range(10):
+        log.run(large)
+    log.change(quota_bytes=2 * MIB)
+    before = log.quota.size_bytes
+    assert log.run(large) == (PutResponse(),)
+    assert 2 * MIB + REQUEST_BYTES < log.quota.size_bytes <= before
 
 
 def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() -> None:
