@@ -137,7 +137,7 @@ def page(samples: list[Sample], commit: str) -> str:
         f"cores, in {total.seconds:.0f} s, at commit {commit}. The largest memory in the last "
         f"quarter was {growth(samples):.2f} times that in the second."
     )
-    head = "| operations | seconds | anonymous memory, MiB | log, MiB | state and snapshot, MiB |"
+    head = "| operations | seconds | anonymous memory, MiB | log, MiB | state, MiB |"
     return "\n".join([about, "", head, "|---|---|---|---|---|", *map(line, samples)])
 
 

@@ -49,13 +49,13 @@ def measure(directory: Path, count: int, puts: int) -> None:
     dice = random.Random(count)
     filled_s = run(keys, records, dice.sample(range(count), count), dice)
     taken_s = run(keys, records, [dice.randrange(count) for _ in range(puts)], dice)
-    records.close(sync=False)
+    records.close()
     began_s = time.perf_counter()
     again = LmdbRecords(directory)
     KeyStore(again)
     root = again.digest().hex()[:12]
     opened_s = time.perf_counter() - began_s
-    again.close(sync=False)
+    again.close()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     print(
         f"{count:>9,} keys: {taken_s / puts * 1e6:6.1f} us a put "

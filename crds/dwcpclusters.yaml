@@ -1137,6 +1137,11 @@ spec:
               epoch:
                 description: The current epoch.
                 type: integer
+              epochReason:
+                description: 'Why the epoch before ended: switch (of the protocol, members or settings),
+                  evidence (to free its disk space), panic or equivocation. Empty if too few members know.'
+                type: string
+                maxLength: 64
               view:
                 description: 'The current view (in Raft: the term).'
                 type: integer
@@ -1588,6 +1593,24 @@ spec:
                     view:
                       description: 'The member''s view (in Raft: the term).'
                       type: integer
+                    disk:
+                      description: The member's size on disk, and its free space.
+                      type: object
+                      required:
+                      - usedBytes
+                      - freeBytes
+                      - low
+                      properties:
+                        usedBytes:
+                          description: The size of all its files.
+                          type: integer
+                        freeBytes:
+                          description: The free space on the volume.
+                          type: integer
+                        low:
+                          description: Whether it is low on space. If too many members are, writes fail
+                            with NOSPACE.
+                          type: boolean
                     lastSeen:
                       description: When the member's last verified report arrived.
                       type: string

@@ -25,7 +25,6 @@ from dwcp_replica.node.config import (
     DEFAULT_FEATURES,
     EXIT_FAULT,
     EXIT_REFUSED,
-    LOG_BYTES_MIN,
     Address,
     Feature,
     NodeConfig,
@@ -134,8 +133,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--log-bytes",
     type=click.IntRange(min=1),
-    default=LOG_BYTES_MIN,
-    help="Log size that triggers a snapshot and truncation.",
+    help="Growth of the log that triggers its truncation.  [default: an eighth of the quota]",
 )
 @click.option(
     "--log-retention-bytes",
@@ -158,7 +156,7 @@ def _command(
     token_file: Path | None,
     log_format: LogFormat,
     machine: str | None,
-    log_bytes: int,
+    log_bytes: int | None,
     log_retention_bytes: int,
     restore: str | None,
     test_strategy: str | None,

@@ -252,7 +252,10 @@ SMALL_STORES_SHARE: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class SmallStore:
-    """A quota in percent of the most data that a run can have, and a schedule of compactions."""
+    """A quota in percent of the most data that a run can have, and a schedule of compactions.
+
+    The limits of the log in bytes follow from the quota, so these runs reach them too.
+    """
 
     quota_percent: int
     keep_ms: int = 0
@@ -519,7 +522,7 @@ def _interrupted(rng: Random, n: int) -> tuple[Fault, ...]:
 def _small_store(rng: Random) -> SmallStore | None:
     if rng.random() >= SMALL_STORES_SHARE:
         return None
-    return SmallStore(rng.choice((30, 60, 110)), *rng.choice(((0, 0), (200, 0), (0, 3))))
+    return SmallStore(rng.choice((30, 60, 110, 1000)), *rng.choice(((0, 0), (200, 0), (0, 3))))
 
 
 def _quiet(rng: Random) -> tuple[int, int]:

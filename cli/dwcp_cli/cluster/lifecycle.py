@@ -415,6 +415,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         if skew_s := member.get("clockSkewSeconds"):
             way = "ahead of" if skew_s > 0 else "behind"
             click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
+    if disks := [_describe_disk(m["name"], m["disk"]) for m in tree["members"] if m.get("disk")]:
+        click.echo("\n".join(disks))
     if store := tree.get("store"):
         click.echo(_describe_store(store) + "\n")
     if switch := tree.get("lastSwitch"):
@@ -426,6 +428,12 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]
     click.echo(table(None, rows), nl=bool(rows))
+
+
+def _describe_disk(name: str, disk: Mapping[str, Any]) -> str:
+    used, free = (disk[f"{what}Bytes"] / 1024**2 for what in ("used", "free"))
+    low = " (low on space)" if disk["low"] else ""
+    return f"disk of {name}: {used:.1f} MiB used, {free:,.0f} MiB free{low}"
 
 
 def _describe_store(store: Mapping[str, Any]) -> str:

@@ -21,6 +21,7 @@ from dwcp.wire.documents.strategies import (
 from dwcp.wire.members.failed_steps import FailureReport, FailureReported
 from dwcp.wire.members.leases import LeaseVote, LeaseVoted
 from dwcp.wire.members.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
+from dwcp.wire.members.volume import DiskReport, DiskReported
 from dwcp.wire.signing import Count, PublicKey
 
 Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -284,8 +285,8 @@ KeyOperation = (
     | FrontierGetRequest
 )
 """Operations that the key-value store executes."""
-MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport
-MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport})
+MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
+MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport, DiskReport})
 """Operations that only members send, each alone in its envelope and without a session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | ModeSetRequest | MemberOperation
 
@@ -385,6 +386,9 @@ class StatusResponse(Struct, frozen=True, array_like=True, tag="status"):
     compact_revision: Int64
     leases: int
     alarms: tuple[str, ...] = ()
+    file_bytes: int = 0
+    """The size of the state's file, as the members last reported it; 0 below about 1 MiB."""
+    is_defragmenting: bool = False
 
 
 class HashKVResponse(Struct, frozen=True, array_like=True, tag="hash_kv"):
@@ -405,7 +409,7 @@ class AlarmResponse(Struct, frozen=True, array_like=True, tag="alarm"):
 
 
 class DefragmentResponse(Struct, frozen=True, array_like=True, tag="defragment"):
-    """The answer to a DefragmentRequest, which does nothing."""
+    """The answer to a DefragmentRequest. The members may still be working on it."""
 
 
 class AccessSetResponse(Struct, frozen=True, array_like=True, tag="access_set"):
@@ -498,6 +502,7 @@ Result = (
     | FrontierVoted
     | LeaseVoted
     | FailureReported
+    | DiskReported
     | Failure
     | Deferred
     | Dropped
@@ -520,7 +525,6 @@ _READS: Final = (
     LeaseLeasesRequest,
     StatusRequest,
     HashKVRequest,
-    DefragmentRequest,
     AccessGetRequest,
     AccountsGetRequest,
     StrategiesGetRequest,

@@ -170,6 +170,19 @@ def agreed_store(reported: Iterable[StoreView | None], needed: int) -> StoreView
     return StoreView(*(sorted(column)[-needed] for column in zip(*rows, strict=True)))
 
 
+class DiskView(Struct, frozen=True, rename="camel"):
+    """A member's disk, in bytes.
+
+    `used_bytes` are all its files, and `state_bytes` is the state's file with its free pages. With
+    `is_low`, the member asks the others to refuse writes.
+    """
+
+    used_bytes: Count = 0
+    free_bytes: Count = 0
+    state_bytes: Count = 0
+    is_low: bool = False
+
+
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     """A replica's status. Fields that need a genesis are null until there is one.
 
@@ -180,6 +193,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `settled`: a quorum of the members holds the start of the epoch
     - `documents_behind`: since its start, this replica has not had all documents of a quorum
     - `disk_free_bytes`: the free space on the disk of the data directory
+    - `epoch_reason`: why the epoch before ended, if this process saw it: switch, evidence, panic or
+      equivocation
     - `healthy`: this replica has committed recently, or is idle and could commit. Otherwise
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
@@ -221,6 +236,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     log_base: int = 0
     log_bytes: int = 0
     disk_free_bytes: int | None = None
+    disk: DiskView | None = None
+    epoch_reason: str | None = None
     saved_index: int = 0
     snapshot_index: int = 0
     state_transfer: int | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final, Literal
 
@@ -29,6 +30,8 @@ _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NO
 DB_BYTES_MIN: Final = 20_480
 """The size that etcd reports for an empty store. Its clients divide by this number."""
 NEVER_COMPACTED: Final = -1
+DEFRAGMENT_POLL_S_MIN: Final = 0.05
+DEFRAGMENT_POLL_S_MAX: Final = 1.0
 BLOB_BYTES: Final = 1024 * 1024
 
 
@@ -39,7 +42,7 @@ async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     return pb.StatusResponse(
         header=backend.header(header.revision),
         version=ETCD_VERSION,
-        dbSize=size_bytes,
+        dbSize=max(size_bytes, result.file_bytes),
         leader=backend.member_id,
         raftIndex=header.index,
         raftTerm=1,
@@ -66,8 +69,15 @@ async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
 
 
 async def defragment(backend: Backend, _m: pb.DefragmentRequest) -> pb.DefragmentResponse:
-    """Maintenance.Defragment: does nothing. etcd's answer has no header either."""
+    """Maintenance.Defragment: waits until a quorum of the members has given unused space back.
+
+    etcd's answer has no header either.
+    """
     await backend.ask(DefragmentRequest(), DefragmentResponse)
+    pause_s = DEFRAGMENT_POLL_S_MIN
+    while (await backend.ask(StatusRequest(), StatusResponse))[1].is_defragmenting:
+        await asyncio.sleep(pause_s)
+        pause_s = min(1.25 * pause_s, DEFRAGMENT_POLL_S_MAX)
     return pb.DefragmentResponse()
 
 

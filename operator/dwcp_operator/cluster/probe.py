@@ -317,6 +317,8 @@ def _report(status: StatusView, now: str) -> Report | None:
         },
         switch=_switch(status),
         store=status.store,
+        disk=status.disk,
+        epoch_reason=status.epoch_reason and status.epoch_reason[:64],
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
         clock_skew_ms=status.clock_skew_ms,
     )

@@ -358,6 +358,7 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
         "failing_since": None,
         "illness": None,
         "clock_skew_seconds": None,
+        "disk": None,
     }
     members = tuple(member.model_copy(update=quiet) for member in status.members)
     sizes = {"size_bytes": 0, "data_bytes": 0}
@@ -366,7 +367,9 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
 
 
 def _progress(status: ClusterStatus) -> tuple[object, ...]:
-    return tuple(
+    """Other programs change a disk's free space all the time, so that alone is no progress."""
+    used_mib = tuple(m.disk and m.disk.used_bytes // 1024**2 for m in status.members)
+    return used_mib, *(
         (m.name, m.applied_index, m.lag, m.failing_since, m.clock_skew_seconds)
         for m in status.members
     )

@@ -37,6 +37,7 @@ class Agreement:
     switch: SwitchSeen | None
     round_trip_us: int | None = None
     store: StoreView | None = None
+    epoch_reason: str | None = None
 
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
@@ -56,8 +57,11 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
     finals = sorted((r.final_index for r in reports.values()), reverse=True)
     newest = max(views, default=None)
     proven, claimed = _evidence(reports, enough)
+    epoch = max(epochs, default=None)
+    reasons = (r.epoch_reason for r in reports.values() if r.epoch == epoch and r.epoch_reason)
     return Agreement(
-        epoch=max(epochs, default=None),
+        epoch=epoch,
+        epoch_reason=min(_agreed_by(reasons, enough), default=None),
         view=newest[1] if newest else None,
         primary=newest[2] if newest else None,
         mode=max(modes, default=None),

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from dwcp.wire.status import StoreView
+from dwcp.wire.status import DiskView, StoreView
 
 
 class Volume(StrEnum):
@@ -170,6 +170,8 @@ class Report:
     round_trip_us: int | None = None
     store: StoreView | None = None
     clock_skew_ms: int | None = None
+    disk: DiskView | None = None
+    epoch_reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,13 @@ from dwcp_operator.resource.pods import (
     Tracing,
     Upgrade,
 )
-from dwcp_operator.resource.store import Compaction, StoreStatus, quota_bytes, quota_problem
+from dwcp_operator.resource.store import (
+    Compaction,
+    DiskStatus,
+    StoreStatus,
+    quota_bytes,
+    quota_problem,
+)
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"
@@ -355,6 +361,8 @@ class MemberStatus(Model):
     """Number of final log entries that the member lacks, as f+1 members report."""
     view: int | None = None
     """The member's view (in Raft: the term)."""
+    disk: DiskStatus | None = None
+    """The member's size on disk, and its free space."""
     last_seen: Time | None = None
     """When the member's last verified report arrived."""
     failing_since: Time | None = None
@@ -456,6 +464,9 @@ class ClusterStatus(Model):
     it."""
     epoch: int | None = None
     """The current epoch."""
+    epoch_reason: Annotated[str, Field(max_length=64)] | None = None
+    """Why the epoch before ended: switch (of the protocol, members or settings), evidence (to free
+    its disk space), panic or equivocation. Empty if too few members know."""
     view: int | None = None
     """The current view (in Raft: the term)."""
     primary: str | None = None

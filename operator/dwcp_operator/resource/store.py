@@ -72,6 +72,17 @@ class StoreStatus(Model):
     """Whether the alarm NOSPACE is raised."""
 
 
+class DiskStatus(Model):
+    """A member's volume, as the member reports it."""
+
+    used_bytes: int
+    """The size of all its files."""
+    free_bytes: int
+    """The free space on the volume."""
+    low: bool
+    """Whether it is low on space. If too many members are, writes fail with NOSPACE."""
+
+
 def quota_problem(quota: str | None, volume: str, log_retention: str | None) -> str | None:
     """Why these sizes don't fit together, or None. The sentence continues "spec"."""
     largest_bytes = quota_bytes(None, volume, log_retention)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from dwcp.wire.envelope import WALL_MS_MAX
-from dwcp.wire.status import CLOCK_SKEW_S, StoreView
+from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.resource.access import AccessStatus
 from dwcp_operator.resource.cluster import (
@@ -16,7 +16,7 @@ from dwcp_operator.resource.cluster import (
     UpgradeStatus,
 )
 from dwcp_operator.resource.modes import ModeChangeStatus
-from dwcp_operator.resource.store import StoreStatus
+from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary
 from dwcp_operator.status.mode_reason import mode_reason, switch_status
 
@@ -59,6 +59,7 @@ def cluster_status(
         summary=summary(seen),
         last_switch=None if agreed.switch is None else switch_status(agreed.switch),
         epoch=agreed.epoch,
+        epoch_reason=agreed.epoch_reason,
         view=agreed.view,
         primary=agreed.primary,
         ready=f"{ready}/{seen.n}",
@@ -83,6 +84,10 @@ def _store(store: StoreView) -> StoreStatus:
         quota_bytes=store.quota_bytes,
         full=store.full,
     )
+
+
+def _disk(disk: DiskView) -> DiskStatus:
+    return DiskStatus(used_bytes=disk.used_bytes, free_bytes=disk.free_bytes, low=disk.is_low)
 
 
 def _mode_changes(
@@ -163,6 +168,7 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         applied_index=report.applied_index,
         lag=max(0, seen.agreed.final_index - report.applied_index),
         view=report.view,
+        disk=None if report.disk is None else _disk(report.disk),
         last_seen=report.seen_at,
         node=member.node,
         zone=member.zone,

@@ -77,6 +77,7 @@ class Reason(StrEnum):
     HAS_SPACE = "HasSpace"
     NEARLY_FULL = "NearlyFull"
     NO_SPACE = "NoSpace"
+    DISK_LOW = "DiskLow"
 
 
 @dataclass(frozen=True, slots=True)
@@ -382,11 +383,19 @@ def _store_full(seen: Situation) -> Verdict:
     store, advice = seen.agreed.store, "delete keys, or raise spec.storage.size and spec.quota"
     if store is None:
         return "Unknown", Reason.NO_AGREEMENT, "too few members report the store's size"
+    low = [
+        m.name for m in seen.observed.members if m.report and m.report.disk and m.report.disk.is_low
+    ]
+    on_disks = f"low on disk space: {', '.join(low)}; delete keys, or raise spec.storage.size"
+    if store.full and len(low) > seen.n - quorum(seen.n):
+        return "True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}"
     if store.full:
         return "True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}"
     share = f"{NEARLY_FULL_PERCENT}% of the quota"
     if store.data_bytes * 100 > store.quota_bytes * NEARLY_FULL_PERCENT:
         return "False", Reason.NEARLY_FULL, f"the data takes more than {share}: {advice}"
+    if low:
+        return "False", Reason.DISK_LOW, on_disks
     return "False", Reason.HAS_SPACE, f"the data takes less than {share}"
 
 

@@ -42,6 +42,7 @@ class EventReason(StrEnum):
     GENESIS_ADOPTED = "GenesisAdopted"
     GENESIS_PUBLISHED = "GenesisPublished"
     VIEW_CHANGED = "ViewChanged"
+    EPOCH_REFRESHED = "EpochRefreshed"
     MODE_DECIDED = "ModeDecided"
     MODE_SWITCHED = "ModeSwitched"
     MEMBER_SUSPECTED = "MemberSuspected"

@@ -35,6 +35,10 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
 def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     """The events that users care about, in the order in which they are reported."""
     yield from _members(before, after)
+    known = None if before is None else (before.epoch, before.epoch_reason)
+    if after.epoch_reason == "evidence" and known != (after.epoch, after.epoch_reason):
+        note = f"epoch {after.epoch} began, so that the members can delete old evidence"
+        yield Transition(EventReason.EPOCH_REFRESHED, note)
     if after.view is not None and (before is None or before.view != after.view):
         yield Transition(EventReason.VIEW_CHANGED, f"view {after.view}, primary {after.primary}")
     yield from _modes(before, after)

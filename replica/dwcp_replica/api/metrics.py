@@ -98,7 +98,9 @@ class ReplicaMetrics:
         self.log_base = self._gauge("log_base_index", "Entries up to here are cut from memory.")
         self.log_bytes = self._gauge("log_bytes", "Bytes of log on disk.")
         self.saved_index = self._gauge("state_saved_index", "Log index of the state on disk.")
-        self.snapshot_index = self._gauge("snapshot_index", "Log index of the newest snapshot.")
+        self.snapshot_index = self._gauge(
+            "snapshot_index", "Index of the state when the log was last cut."
+        )
         self.transfer_index = self._gauge(
             "state_transfer_index", "Checkpoint whose state is being fetched; 0 for none."
         )
@@ -294,6 +296,12 @@ class ReplicaMetrics:
             ("part",),
         )
         self.disk_full = self._gauge("disk_full", "1 while the log's disk is full.")
+        self.disk_low = self._gauge("disk_low", "1 while the member is low on disk space.")
+        self.disk_used_bytes = self._gauge("disk_used_bytes", "Size of the member's files.")
+        self.disk_free_bytes = self._gauge("disk_free_bytes", "Free space on the member's volume.")
+        self.state_file_bytes = self._gauge(
+            "state_file_bytes", "Size of the state's file, with its free pages."
+        )
         self.start_refused = self._gauge(
             "start_refused", "1 when the data directory cannot be used.", ("reason",)
         )

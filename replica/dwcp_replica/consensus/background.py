@@ -28,6 +28,8 @@ PARTS: Final = {
     "engine": Part("voting: steps the protocol, writes the log, executes", vital=True),
     "signatures": Part("voting: checks the signatures on messages", vital=True),
     "connections": Part("voting: keeps the connections to the other members", vital=True),
+    "sync": Part("voting: makes the state durable, so that the log can be cut", vital=True),
+    "volume": Part("watching the free space, and giving unused space back"),
     "genesis": Part("asking other members for the genesis, before the first start"),
     "farewells": Part("closing the connections of former members"),
     "proofs": Part("keeping the proofs against members after their replacement"),

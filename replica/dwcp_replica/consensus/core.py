@@ -138,6 +138,16 @@ class Core:
         checkpoints = self.checkpoints
         return max(checkpoints.low + checkpoints.window, self.view.start + IN_FLIGHT_MAX)
 
+    def has_room(self, intervals: int) -> bool:
+        """The high water mark in bytes: False if the next entry must wait for a checkpoint.
+
+        The entries above the stable checkpoint cannot be deleted, so they must fit on the disk. One
+        interval's bytes contain a checkpoint, which then makes room.
+        """
+        checkpoints = self.checkpoints
+        fits = self.log.bytes_after(checkpoints.low) < intervals * checkpoints.interval_bytes
+        return fits or self.log.last < self.view.start + IN_FLIGHT_MAX
+
     def set_time(self, now_ms: int, wall_ms: int) -> None:
         """Advance the clock. `Tick` explains the two times."""
         assert now_ms >= self.now_ms, f"time went back: {self.now_ms} -> {now_ms}"

@@ -500,6 +500,12 @@ class Stopping(Struct, frozen=True):
     """This replica is about to stop. Its log must prove all that it has executed, for a backup."""
 
 
+class Refresh(Struct, frozen=True):
+    """The evidence of `epoch` takes too much disk space, and only the epoch's end frees it."""
+
+    epoch: int
+
+
 class Suspect(Struct, frozen=True):
     """Clients wait much longer under this leader than they should (store/leader_judge.py)."""
 
@@ -545,6 +551,7 @@ Input = (
     | TransferBegun
     | Restored
     | HandOver
+    | Refresh
     | Suspect
     | Stopping
     | ReadIndex

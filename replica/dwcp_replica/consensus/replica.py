@@ -48,6 +48,7 @@ from dwcp_replica.consensus.effects import (
     Ready,
     Received,
     Record,
+    Refresh,
     Restored,
     Saved,
     Stopping,
@@ -175,9 +176,9 @@ class Replica:
             addressed += [Outbound(place, out.message, out.early) for place in targets]
         return structs.replace(ready, send=addressed)
 
-    def durable(self) -> list[Record]:
-        """All records that a restart needs. A new log file can begin with them."""
-        return resume.durable(self._core, self._manager.past)
+    def durable(self, saved: int = 0) -> list[Record]:
+        """All records that a restart from the state at `saved` needs, to begin a new log file."""
+        return resume.durable(self._core, self._manager.past, saved)
 
     @property
     def _place(self) -> int | None:
@@ -336,6 +337,8 @@ class Replica:
                 self._manager.protocol_choice.on_preference(core, event)
             case HandOver(to) if not self._is_idle:
                 self._driver.hand_over(core, to)
+            case Refresh(epoch) if not self._is_idle:
+                epoch_switch.refresh(core, epoch)
             case Suspect(leader) if not self._is_idle:
                 suspicion.suspect(core, leader)
             case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
@@ -384,7 +387,9 @@ class Replica:
                 if not core.phase.waiting:
                     collection.collect(core)
                 if core.execution.saved > core.record.start_index:
-                    self._manager.past.collect(core.record.start_index - core.checkpoints.window)
+                    past, start = self._manager.past, core.record.start_index
+                    by_size = past.history.reach_back(start, collection.KEPT_BYTES_MAX)
+                    past.collect(max(by_size, start - core.checkpoints.window))
             case TransferBegun(index):
                 state_transfer.on_begun(core, index)
             case Restored(index):

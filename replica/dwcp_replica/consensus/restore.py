@@ -137,7 +137,9 @@ def resume_state(core: Core, own: OwnState | None) -> None:
     if applied is None or not base <= applied <= core.log.last:
         core.execution.lose_state()
         applied = base
-    elif own is not None and applied % core.checkpoints.interval == 0:
+    elif own is not None and (
+        applied % core.checkpoints.interval == 0 or applied in core.checkpoints.by_index
+    ):
         core.checkpoints.add_my_state(applied, own.digest)
     core.execution.resume_at(applied)
     core.certificates.restore_final(applied)  # only final entries are executed

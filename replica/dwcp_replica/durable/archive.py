@@ -1,13 +1,18 @@
 """Keeps the signed headers and election certificates of deleted log files, as evidence.
 
-They must be kept below checkpoints at least until the epoch ends (epochs.md, Checkpoints). A header
-needs about 170 bytes, however large its entry was. Each time old log files are deleted, one archive
-file is written. Several files may contain the same header.
+They must be kept below checkpoints until the epoch ends (epochs.md, Checkpoints), and are deleted
+once a quorum holds the start of a later one. A header needs about 140 bytes, however large its
+entry was. Each time old log files are deleted, one file is written for each epoch. Several files
+may contain the same header.
 """
 
 from __future__ import annotations
 
+import logging
 import secrets
+import sys
+import threading
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
@@ -18,7 +23,8 @@ from msgspec import Struct
 
 from dwcp.wire.members.peer import AnyElection, Header
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
-from dwcp_replica.durable.faults import ForeignDirectory
+from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
+from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.segment import (
     HEADER_BYTES,
     SALT_BYTES,
@@ -30,6 +36,8 @@ from dwcp_replica.durable.segment import (
 from dwcp_runtime.files import replace_file, sync_directory
 
 _SUFFIX: Final = ".kept"
+
+_log = logging.getLogger(__name__)
 
 
 class Archived(Struct, frozen=True, array_like=True):
@@ -43,30 +51,79 @@ _decoder = msgspec.msgpack.Decoder(Record)
 _archived = msgspec.msgpack.Decoder(Archived)
 
 
-def archive_segments(paths: Sequence[Path], archive: Path, binding: bytes) -> None:
-    """Write the evidence in these segments to the archive. Raises OSError, ForeignDirectory."""
-    headers: dict[Header, None] = {}
-    elections: dict[bytes, AnyElection] = {}
-    last = 0
-    for path in paths:
+class Archive:
+    """The evidence in a member's `archive/`. Its methods block, and can run in any thread."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.limit_bytes = sys.maxsize
+        """If the epoch does not end in time, the oldest evidence beyond this size is deleted."""
+        self.first_epoch = 0
+        """The evidence of earlier epochs is no longer needed."""
+        self._lock = threading.Lock()
+        self._sizes = {file.name: file.stat().st_size for file in path.glob(f"*{_SUFFIX}")}
+
+    def size_bytes(self, epoch: int) -> int:
+        """The size of an epoch's evidence. Does not block."""
+        return sum(size for name, size in self._sizes.copy().items() if _epoch_of(name) == epoch)
+
+    def add(self, segments: Sequence[Path], binding: bytes) -> None:
+        """Keep the evidence in these segments. Raises DiskFailure and ForeignDirectory."""
+        try:
+            for epoch, kept in _evidence(segments, self.first_epoch).items():
+                number = int(segments[-1].stem)
+                header = SegmentHeader(number, 1, binding, secrets.token_bytes(SALT_BYTES))
+                data = header.encode() + encode_record(header, 1, msgspec.msgpack.encode(kept))
+                name = f"{epoch:016d}-{number:016d}{_SUFFIX}"
+                if not self.path.is_dir():
+                    self.path.mkdir(exist_ok=True)
+                    sync_directory(self.path.parent)
+                replace_file(self.path / name, data)
+                self._sizes[name] = len(data)
+        except OSError as error:
+            # Keeping the segments instead would leave the disk full, and the member unable to vote.
+            if error.errno not in NO_SPACE:
+                raise DiskFailure(f"cannot write to {self.path}: {error}") from error
+            _log.warning("evidence-dropped", extra={"detail": str(error)})
+        self.prune()
+
+    def prune(self) -> None:
+        """Delete the evidence that is no longer needed, or does not fit. Raises OSError."""
+        with self._lock:
+            room_bytes = self.limit_bytes
+            for name, size_bytes in sorted(self._sizes.copy().items(), reverse=True):
+                room_bytes -= size_bytes
+                is_needed = _epoch_of(name) >= self.first_epoch
+                if room_bytes < 0 or not is_needed:
+                    (self.path / name).unlink(missing_ok=True)
+                    del self._sizes[name]
+                    if is_needed:
+                        _log.warning("evidence-dropped", extra={"detail": f"no room for {name}"})
+
+
+def _epoch_of(name: str) -> int:
+    return int(name[:16])
+
+
+def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]:
+    """The evidence in these segments, by epoch."""
+    headers: defaultdict[int, dict[Header, None]] = defaultdict(dict)
+    elections: defaultdict[int, dict[bytes, AnyElection]] = defaultdict(dict)
+    for path in segments:
         for record in _records(path):
             match record:
                 case EntryRecord(entry):
-                    headers[entry.header] = None
+                    headers[entry.header.epoch][entry.header] = None
                 case BranchRecord(entries):
-                    headers.update(dict.fromkeys(entry.header for entry in entries))
+                    for entry in entries:
+                        headers[entry.header.epoch][entry.header] = None
                 case ElectionRecord(election):
-                    elections[election.digest()] = election
-        last = int(path.stem)
-    if not last:
-        return
-    kept = Archived(tuple(headers), tuple(elections.values()))
-    header = SegmentHeader(last, 1, binding, secrets.token_bytes(SALT_BYTES))
-    record_bytes = encode_record(header, 1, msgspec.msgpack.encode(kept))
-    if not archive.is_dir():
-        archive.mkdir(exist_ok=True)
-        sync_directory(archive.parent)
-    replace_file(archive / f"{last:016d}{_SUFFIX}", header.encode() + record_bytes)
+                    elections[election.epoch][election.digest()] = election
+    return {
+        epoch: Archived(tuple(headers[epoch]), tuple(elections[epoch].values()))
+        for epoch in sorted({*headers, *elections})
+        if epoch >= first_epoch
+    }
 
 
 def read_archive(archive: Path) -> Iterator[Archived]:

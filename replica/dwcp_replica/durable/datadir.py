@@ -43,6 +43,7 @@ from dwcp_replica.durable.faults import (
 from dwcp_replica.durable.files import write_all
 from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
+from dwcp_replica.durable.space import SPARE
 from dwcp_runtime.files import DRAFTS, PUBLIC, replace_file, sync_directory
 
 _LOCK: Final = "LOCK"
@@ -273,8 +274,10 @@ def _lock(path: Path) -> int:
         os.close(fd)
         _note_refusal(path)
         raise DirectoryLocked(str(path), int(text) if text.isdigit() else None) from None
-    os.ftruncate(fd, 0)
-    write_all(fd, b"%d\n" % os.getpid())
+    line = b"%d\n" % os.getpid()
+    write_all(fd, line)  # over the old line, which works on a full disk too
+    os.ftruncate(fd, len(line))
+    (path / SPARE).unlink(missing_ok=True)  # a start needs room, and the disk may be full
     (path / _REFUSALS).unlink(missing_ok=True)
     return fd
 

@@ -5,12 +5,14 @@ state_files.py explains why.
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import lmdb
 import msgspec
@@ -22,13 +24,9 @@ from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import Trie
 from dwcp_replica.store.records import Target, check_record, check_records
 
-MAP_BYTES: Final = 16 * 1024**3
+MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""
-HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The maximum size of changes that wait in memory while the disk is full.
-
-Beyond it, the replica must stop.
-"""
+DATA: Final = "data.mdb"
 RECORD_OVERHEAD_BYTES: Final = 128
 DIGEST_EVERY: Final = 2048
 """After this many changes, some of them are added to the digest before the next checkpoint."""
@@ -39,6 +37,23 @@ NOW: Final = sys.maxsize
 """Stands for "everything": instead of a checkpoint's index, or of a number of records."""
 
 _TARGET: Final = b"target"
+
+
+class CommitGuard(Protocol):
+    """Makes commits durable (state_files.py)."""
+
+    @property
+    def allows_commit(self) -> bool:
+        """False while a commit that can wait should wait."""
+        ...
+
+    def before_commit(self) -> None:
+        """A commit begins."""
+        ...
+
+    def after_commit(self) -> None:
+        """A commit is complete."""
+        ...
 
 
 class _View:
@@ -107,22 +122,13 @@ class LmdbRecords:
     def __init__(
         self, directory: Path, map_bytes: int = MAP_BYTES, digest_every: int = DIGEST_EVERY
     ) -> None:
-        self._env = lmdb.open(
-            str(directory),
-            map_size=map_bytes,
-            max_dbs=4,
-            max_readers=64,
-            sync=False,
-            metasync=False,
-            writemap=False,
-            readahead=False,
-            meminit=False,
-        )
-        self.records_db = self._env.open_db(b"records")
-        self.nodes_db = self._env.open_db(b"nodes")
-        self._meta_db = self._env.open_db(b"meta")
-        self._map_bytes = self._env.info()["map_size"]
-        self._read = self._env.begin()
+        self.guard: CommitGuard | None = None
+        self.view_bytes_max = sys.maxsize
+        """If a commit makes the file grow beyond this size, all views are closed."""
+        self.failure: str | None = None
+        """Why the last commit failed; None if it succeeded."""
+        self._directory = directory
+        self._open(map_bytes)
         self._views: list[_View] = []
         self._copying = threading.Lock()
         self._held = Overlay()
@@ -144,6 +150,25 @@ class LmdbRecords:
         self._writing: LmdbWriter | None = None
         if held is not None:
             self._target = msgspec.msgpack.decode(held, type=tuple[int, bytes])
+
+    def _open(self, map_bytes: int) -> None:
+        self._env = lmdb.open(
+            str(self._directory),
+            map_size=map_bytes,
+            max_dbs=4,
+            max_readers=64,
+            sync=False,
+            metasync=False,
+            writemap=False,
+            readahead=False,
+            meminit=False,
+        )
+        self.records_db = self._env.open_db(b"records")
+        self.nodes_db = self._env.open_db(b"nodes")
+        self._meta_db = self._env.open_db(b"meta")
+        self._map_bytes = self._env.info()["map_size"]
+        self.page_bytes: int = self._env.stat()["psize"]
+        self._read = self._env.begin()
 
     # --- records ---------------------------------------------------------------------------------
 
@@ -235,6 +260,11 @@ class LmdbRecords:
         if self.get(key) is not None:
             self._hold(key, None)
 
+    def forget_records(self, keys: list[bytes]) -> None:
+        """Remove records from the digest too, even if the disk has lost them."""
+        for key in keys:
+            self._hold(key, None)
+
     def _hold(self, key: bytes, value: bytes | None) -> None:
         self._held.set(key, value)
         self._undigested[key] = value
@@ -292,8 +322,14 @@ class LmdbRecords:
     @property
     def used_bytes(self) -> int:
         """The size of the database file."""
-        info, page_bytes = self._env.info(), self._env.stat()["psize"]
-        return int((info["last_pgno"] + 1) * page_bytes)
+        return int((self._env.info()["last_pgno"] + 1) * self.page_bytes)
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the pages that the committed state needs. A copy is about this large."""
+        stats = map(self._read.stat, (self.records_db, self.nodes_db))
+        pages = sum(s["branch_pages"] + s["leaf_pages"] + s["overflow_pages"] for s in stats)
+        return int(pages * self.page_bytes)
 
     def set_target(self, target: Target | None) -> None:
         """See store.records.StateRecords. Raises DiskFull."""
@@ -309,19 +345,15 @@ class LmdbRecords:
         self._changed, self._nodes.changed = {}, {}
 
     def commit(self) -> bool:
-        """See store.records.StateRecords.
-
-        Raises DiskFailure if too many changes wait for disk space.
-        """
+        """See store.records.StateRecords. Raises DiskFailure."""
         self._abort_write()
         self.seal(NOW)
         return self._write(NOW, NOW) is not None
 
     def write(self, upto: int) -> int | None:
-        """See store.records.StateRecords.
-
-        Raises DiskFailure if too many changes wait for disk space.
-        """
+        """See store.records.StateRecords. Raises DiskFailure."""
+        if self._writing is None and self.guard is not None and not self.guard.allows_commit:
+            return None
         return self._write(upto, WRITTEN_AT_ONCE)
 
     @property
@@ -331,6 +363,7 @@ class LmdbRecords:
 
     def _write(self, upto: int, count_max: int) -> int | None:
         """Continue or start writing. If the map is full, enlarge it and try again."""
+        before_bytes = self.used_bytes
         while True:
             try:
                 self._writing = self._writing or self._begin(upto)
@@ -345,13 +378,20 @@ class LmdbRecords:
                 # LMDB reports a short write as an I/O error. Changes that are not committed stay in
                 # memory.
                 self._abort_write()
-                if self.held_bytes > HELD_BYTES_MAX:
-                    raise DiskFailure(f"the state cannot be written: {error}") from error
+                self.failure = f"the state cannot be written to {self._directory} ({error})"
+                self._close_views()
+                with suppress(OSError):  # the log needs the space that the attempt has taken
+                    file = self._directory / DATA
+                    os.truncate(file, min(before_bytes, file.stat().st_size))
                 return None
             else:
+                if self.used_bytes > max(before_bytes, self.view_bytes_max):
+                    self._close_views()
                 return self._written()
 
     def _begin(self, upto: int) -> LmdbWriter:
+        if self.guard is not None:
+            self.guard.before_commit()
         due = self._due(upto)
         nodes = {_place(place): node for place, node in due.nodes.items()}
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
@@ -389,6 +429,9 @@ class LmdbRecords:
         self._read.abort()
         self._read = self._env.begin()
         self._forget(written)
+        self.failure = None
+        if self.guard is not None:
+            self.guard.after_commit()
         return upto
 
     def _forget(self, written: _Layer) -> None:
@@ -412,8 +455,7 @@ class LmdbRecords:
         """
         with self._copying:
             self._abort_write()
-            for view in list(self._views):
-                view.close()
+            self._close_views()
             self._read.abort()
             self._map_bytes *= 2
             self._env.set_mapsize(self._map_bytes)
@@ -435,20 +477,29 @@ class LmdbRecords:
             with self._copying:
                 self._env.copy(str(directory), compact=True)
         except lmdb.Error as error:
-            raise DiskFull(f"no room for a snapshot of the state ({error})") from error
+            raise DiskFull(f"no room for a copy of the state ({error})") from error
 
-    def close(self, *, sync: bool) -> None:
-        """Close the database.
+    def replace_file(self, copy: Path) -> None:
+        """Continue with a copy of the committed state. Raises OSError and lmdb.Error.
 
-        With `sync`, the committed state will survive a crash of the machine.
+        The old file stays beside `copy` if possible, because deleting a large file takes long.
         """
+        self.close()
+        with suppress(OSError):
+            copy.with_suffix(".old").hardlink_to(self._directory / DATA)
+        copy.replace(self._directory / DATA)
+        self._open(self._map_bytes)
+
+    def close(self) -> None:
+        """Close the database, without syncing it."""
         self._abort_write()
+        self._close_views()
+        self._read.abort()
+        self._env.close()
+
+    def _close_views(self) -> None:
         for view in list(self._views):
             view.close()
-        self._read.abort()
-        if sync:
-            self._env.sync(force=True)
-        self._env.close()
 
 
 def _get(read: lmdb.Transaction, key: bytes, db: Any) -> bytes | None:

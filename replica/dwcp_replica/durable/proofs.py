@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files import DirectorySyncError, replace_file, sync_directory
+
+PROOFS_MAX: Final = 256
+"""Proofs against this many members are kept. The oldest are against members that left long ago."""
 
 
 class ProofArchive:
@@ -20,7 +24,7 @@ class ProofArchive:
 
     def load(self) -> None:
         """Read the saved proofs. Raises OSError and msgspec.DecodeError."""
-        for path in sorted(self._archive.glob("*.proof")):
+        for path in self._files():
             proof = msgspec.json.decode(path.read_bytes(), type=EvidenceView)
             self.by_member[proof.member] = proof
 
@@ -34,3 +38,11 @@ class ProofArchive:
                 replace_file(self._archive / f"{identity.hex()}.proof", msgspec.json.encode(proof))
             except DirectorySyncError as error:
                 raise DiskFailure(str(error)) from error
+            for path in self._files()[:-PROOFS_MAX]:
+                path.unlink()
+            for member in list(self.by_member)[:-PROOFS_MAX]:
+                del self.by_member[member]
+
+    def _files(self) -> list[Path]:
+        """The proofs' files, oldest first."""
+        return sorted(self._archive.glob("*.proof"), key=lambda path: path.stat().st_mtime_ns)

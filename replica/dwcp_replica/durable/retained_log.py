@@ -1,4 +1,4 @@
-"""Keeps log segments after a snapshot has replaced them, and reads entries for incremental backups.
+"""Keeps log segments after the log was cut, and reads entries for incremental backups.
 
 Segments also contain entries that a later view replaced, and copies of entries. The final ones are
 found by following the hashes back from a stable checkpoint. Readers take no lock: if a segment
@@ -27,6 +27,7 @@ def retire(segments: Sequence[Path], archive: Path, retention_bytes: int) -> Non
     for path in segments:
         if retention_bytes:
             with suppress(OSError):  # a full disk needs the room more than a backup does
+                archive.mkdir(exist_ok=True)
                 path.replace(archive / path.name)
         path.unlink(missing_ok=True)
     for path in sorted(archive.glob("*.seg"), reverse=True):

@@ -1,12 +1,4 @@
-"""The replicated state on disk, in LMDB. It is not synced, and is rebuilt after a machine crash.
-
-The state can always be computed again from the log (wal.py). It is stored only to make a restart
-faster. Commits are therefore not synced, which makes them cheap. If the *machine* has stopped
-uncleanly, the state may be inconsistent. It is then replaced by the newest snapshot, which is
-synced, and the log after it. If only the *process* was killed, nothing is lost, because the kernel
-still has all committed data. The boot id tells the two cases apart. LMDB is never used with a
-writable map: a stray pointer could damage the state, and writing to the map on a full disk kills
-the process.
+"""The replicated state on disk: one LMDB file, which a thread syncs after each commit.
 
 Changes stay in memory until the next checkpoint is stable. This has several advantages:
 
@@ -16,55 +8,64 @@ Changes stay in memory until the next checkpoint is stable. This has several adv
   after a restart.
 - If the disk is full, nothing has changed on it, and the commit is tried again later.
 
-Entries executed since then are in the log. There is at most one window of them.
+*Crashes.* A commit writes new pages, and then one of the two header pages, which name the roots.
+It never overwrites a page of the commit before. LMDB itself would sync between the two steps, on
+the thread that commits, and so stop the event loop. Here a commit is not synced. Instead:
+
+1. Another thread syncs the file, and then saves the header pages in a second file.
+2. The next commit waits for this. Its changes stay in memory meanwhile.
+3. Every start puts the saved header pages back. This undoes a commit that was not synced, of which
+   a crash of the machine may have left any part. The log still has its entries.
+
+If the saved header is torn, the crash happened in step 1, and the synced file is right as it is.
+
+LMDB is never used with a writable map: a stray pointer could damage the state, and writing to the
+map on a full disk kills the process.
+
+*Free pages.* LMDB reuses free pages, but never returns them to the file system. Defragmenting
+copies the used pages to a new file, which then replaces the old one. Commits wait meanwhile.
 
 There are two databases: `records`, and `nodes` for the trie of the digest (store/digest.py), so
 that neither must be computed at a start. Other replicas read the state through a view, which is a
-read transaction. The file grows while a view is open, because its pages cannot be reused. Views are
-therefore closed soon (consensus/transfer/state_transfer.py limits them). A snapshot is a compact
-copy of the file. It is made in the background, synced, and stored with its hash.
+read transaction. The file grows while a view is open, because its pages cannot be reused.
 
-Files: `live/` (LMDB), `snapshot-N/` (the Nth copy, with `about.json`), `state.json` (the boot id,
-and whether the live state was synced when it was closed).
+Files: `live/` (LMDB), `header` (see above), `copy.tmp/` while defragmenting, and `damaged` if the
+next start must check all records (scrubber.py).
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
+import math
 import os
 import shutil
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import lmdb
-import msgspec
-from msgspec import Struct
 
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
-from dwcp_replica.durable.wal import boot_id
-from dwcp_runtime.files import DirectorySyncError, replace_file, sync_directory
+from dwcp_replica.durable.files import NO_SPACE
+from dwcp_replica.durable.lmdb_records import DATA, MAP_BYTES, LmdbRecords
+from dwcp_replica.durable.scrubber import Scrubber
+from dwcp_runtime.files import replace_file, sync_directory
 
+CHECK_AT_START_S: Final = 0.25
+CHECK_EVERY_S: Final = 24 * 3600.0
+
+_DAMAGED: Final = "damaged"
 _LIVE: Final = "live"
-_STATE: Final = "state.json"
-_ABOUT: Final = "about.json"
-_DATA: Final = "data.mdb"
+_HEADER: Final = "header"
+_COPY: Final = "copy.tmp"
+_HASH_BYTES: Final = 32
+_SIZE_BYTES: Final = 8
 
-
-class LiveState(Struct, frozen=True):
-    """state.json: the boot during which the live state was written, and whether it is synced."""
-
-    boot_id: str
-    is_synced: bool = False
-
-
-class SnapshotAbout(Struct, frozen=True):
-    """about.json: a snapshot's size and SHA-256. The state in it is that of `index` or later."""
-
-    number: int
-    index: int
-    bytes: int
-    sha256: str
+_log = logging.getLogger(__name__)
 
 
 class StateDirectory:
@@ -73,149 +74,219 @@ class StateDirectory:
     def __init__(self, path: Path, records: LmdbRecords) -> None:
         self.path = path
         self.records = records
-        numbers = _snapshots(path)
-        about = _about(path, numbers[-1]) if numbers else None
-        self.snapshot_index = 0 if about is None else about.index
-        self.snapshot_bytes = 0 if about is None else about.bytes
+        self.on_commit: Callable[[], None] | None = None
+        """Makes another thread call `sync`. Without it, each commit syncs the one before."""
+        self.is_copying = False
+        """True from `begin_copy` until `end_copy`. Set it to False to give up the copy."""
+        self._is_synced = False
+        self._is_renamed = True
+        self._syncing = threading.Lock()
+        self._failure: DiskFailure | None = None
+        self._scrubber, self._checked_s = Scrubber(records), time.monotonic()
+        records.guard = self
 
     @classmethod
     def open(cls, path: Path, map_bytes: int = MAP_BYTES) -> StateDirectory:
-        """Open the live state. If it cannot be trusted, rebuild it from the newest snapshot.
+        """Open the state as of its last sync. An unreadable file is replaced by an empty one.
 
-        Without a valid snapshot it is empty. Raises DiskFailure and DiskFull.
+        Raises DiskFailure, and DiskFull if there is no room for an empty state.
         """
         try:
             path.mkdir(exist_ok=True)
             sync_directory(path.parent)
-            _clear_unfinished(path)
-            state = _read_state(path)
-            # Commits are not synced, so after a crash of the machine the file may mix old and new
-            # pages.
-            if state is None or not (state.is_synced or state.boot_id == boot_id()):
-                _rebuild(path)
-            # Before the first unsynced commit, or a later crash would look like a clean stop.
-            _store_state(path, LiveState(boot_id()))
-            return cls(path, _open_live(path, map_bytes))
+            shutil.rmtree(path / _COPY, ignore_errors=True)
+            directory = cls(path, _open_live(path, map_bytes))
         except OSError as error:
+            if error.errno in NO_SPACE:
+                raise DiskFull(f"no room for the state in {path}: free some") from error
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
+        directory.sync()
+        directory._check_at_start()
+        return directory
 
-    def snapshot(self, index: int) -> None:
-        """Make a durable copy of the committed state, and delete older ones.
+    # --- damage ----------------------------------------------------------------------------------
 
-        The committed state is that of `index` or later. This can run in another thread. Raises
-        DiskFull, DiskFailure.
-        """
-        number = max(_snapshots(self.path), default=0) + 1
-        draft = self.path / "snapshot.tmp"
+    def _check_at_start(self) -> None:
+        """Drop damaged records, and mark the state as incomplete, so that it is fetched."""
+        marker, scrubber = self.path / _DAMAGED, self._scrubber
         try:
-            shutil.rmtree(draft, ignore_errors=True)
-            draft.mkdir()
-            self.records.copy_to(draft)
-            data = draft / _DATA
-            size_bytes, sha256 = _synced_sha256(data)
-            about = SnapshotAbout(number, index, size_bytes, sha256)
-            replace_file(draft / _ABOUT, msgspec.json.encode(about))
-            draft.rename(self.path / f"snapshot-{number}")
-            sync_directory(self.path)
-        except DirectorySyncError as error:
-            raise DiskFailure(str(error)) from error
+            scrubber.check(math.inf if marker.exists() else CHECK_AT_START_S)
+        except lmdb.Error as error:
+            self.records.close()
+            (self.path / _HEADER).unlink()  # the next start begins with an empty state
+            raise DiskFailure(f"the state in {self.path} is damaged: {error}") from error
+        if scrubber.damaged:
+            detail = f"{len(scrubber.damaged)} records do not match their hashes"
+            _log.error("state-damaged", extra={"detail": detail})
+            self.records.forget_records(scrubber.damaged)
+            self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
+            self.sync()
+            scrubber.damaged.clear()
+        marker.unlink(missing_ok=True)
+
+    def check(self, seconds: float) -> None:
+        """Look for damage for about this long, in one pass a day. Raises DiskFailure."""
+        if self._scrubber.is_done and time.monotonic() - self._checked_s >= CHECK_EVERY_S:
+            self._scrubber, self._checked_s = Scrubber(self.records), time.monotonic()
+        with suppress(lmdb.Error):
+            self._scrubber.check(seconds)
+            if not self._scrubber.damaged:
+                return
+        with suppress(OSError):
+            (self.path / _DAMAGED).touch()
+        raise DiskFailure(f"the state in {self.path} is damaged: a restart repairs it")
+
+    # --- lmdb_records.CommitGuard ----------------------------------------------------------------
+
+    @property
+    def allows_commit(self) -> bool:
+        """True if a commit can begin without waiting, and without spoiling a copy."""
+        return not self.is_copying and (self._is_synced or self.on_commit is None)
+
+    def before_commit(self) -> None:
+        """Make sure that the last commit is durable. Raises DiskFailure."""
+        self.is_copying = False
+        self.sync()
+
+    def after_commit(self) -> None:
+        """Note that the file needs a sync."""
+        self._is_synced = False
+        if self.on_commit is not None:
+            self.on_commit()
+
+    # --- syncing ---------------------------------------------------------------------------------
+
+    def sync(self) -> None:
+        """Make the last commit durable. Can run in any thread. Raises DiskFailure."""
+        with self._syncing:
+            # Never retry: the kernel may have dropped the pages, and report success next time.
+            if self._failure is not None:
+                raise self._failure
+            if self._is_synced:
+                return
+            try:
+                self._sync()
+            except OSError as error:
+                self._failure = DiskFailure(f"cannot sync the state in {self.path}: {error}")
+                raise self._failure from error
+            self._is_synced, self._is_renamed = True, False
+
+    def _sync(self) -> None:
+        with (self.path / _LIVE / DATA).open("rb") as file:
+            os.fsync(file.fileno())
+            pages = file.read(2 * self.records.page_bytes)
+            size_bytes = min(file.seek(0, os.SEEK_END), self.records.used_bytes)
+        saved = size_bytes.to_bytes(_SIZE_BYTES, "big") + pages
+        if self._is_renamed:
+            sync_directory(self.path / _LIVE)
+        self._write_header(hashlib.sha256(saved).digest() + saved)
+
+    def _write_header(self, data: bytes) -> None:
+        """Overwrite the file in place, which needs no free space."""
+        with (self.path / _HEADER).open("r+b") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+
+    # --- defragmenting ---------------------------------------------------------------------------
+
+    def begin_copy(self) -> None:
+        """Let commits wait. Call `copy` and `end_copy` next."""
+        assert not self.records.is_writing, "a copy begins between two commits"
+        self.is_copying = True
+
+    def copy(self) -> None:
+        """Copy the state without its free pages. Can run in any thread.
+
+        Raises DiskFull and DiskFailure.
+        """
+        self.sync()
+        try:
+            (self.path / _COPY).mkdir()
+            self.records.copy_to(self.path / _COPY)
+            with (self.path / _COPY / DATA).open("rb") as file:
+                os.fsync(file.fileno())
+            with self._syncing:
+                if self.is_copying:
+                    # Both files are synced. Neither may get the other's header after a crash.
+                    self._is_synced = False
+                    self._write_header(bytes(_HASH_BYTES))
         except OSError as error:
-            raise DiskFull(f"cannot make a snapshot in {self.path}: {error}") from error
-        self.snapshot_index, self.snapshot_bytes = index, size_bytes
-        # Only now that the new snapshot is durable: the log before the old one is gone.
-        for other in _snapshots(self.path):
-            if other != number:
-                shutil.rmtree(self.path / f"snapshot-{other}")
+            self.is_copying = False
+            raise DiskFull(f"cannot copy the state in {self.path}: {error}") from error
+        except DiskFull:
+            self.is_copying = False
+            raise
+
+    def end_copy(self) -> bool:
+        """Continue with the copy, unless it was given up. Call `remove_copy` afterwards.
+
+        Returns True if the file was replaced, which closes all views. Raises DiskFailure.
+        """
+        is_used = self.is_copying
+        if is_used:
+            with self._syncing:
+                try:
+                    self.records.replace_file(self.path / _COPY / DATA)
+                except (OSError, lmdb.Error) as error:
+                    raise DiskFailure(f"cannot replace the state's file: {error}") from error
+                self._is_renamed = True
+            self.after_commit()
+        elif not self._is_synced and self.on_commit is not None:
+            self.on_commit()
+        self.is_copying = False
+        return is_used
+
+    def remove_copy(self) -> None:
+        """Free the space of the file that is no longer used. Can run in any thread."""
+        shutil.rmtree(self.path / _COPY, ignore_errors=True)
 
     def close(self) -> None:
-        """Close the live state, so that it can be used even after a reboot. Raises OSError."""
-        self.records.close(sync=True)
-        _store_state(self.path, LiveState(boot_id(), is_synced=True))
-
-
-def _store_state(path: Path, state: LiveState) -> None:
-    """Write state.json. Raises OSError.
-
-    If nothing has changed, nothing is written, so that a replica can start even if the disk is
-    full.
-    """
-    data = msgspec.json.encode(state)
-    file = path / _STATE
-    if not file.exists() or file.read_bytes() != data:
-        replace_file(file, data)
+        """Sync and close the state. Raises DiskFailure."""
+        try:
+            if self._failure is None:
+                self.sync()
+        finally:
+            self.records.close()
+            self.remove_copy()
 
 
 def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
-    """Open the live state. If LMDB cannot read it, rebuild it as after a machine crash."""
-    try:
-        return LmdbRecords(path / _LIVE, map_bytes)
-    except lmdb.Error:
-        _rebuild(path)
-    try:
-        return LmdbRecords(path / _LIVE, map_bytes)
-    except lmdb.Error as error:
-        raise DiskFailure(f"cannot open the state in {path}: {error}") from error
-
-
-def _rebuild(path: Path) -> None:
-    """Replace the live state by the newest valid snapshot, or by nothing if there is none."""
+    if (path / _HEADER).exists():
+        try:
+            if _restore_header(path):
+                return LmdbRecords(path / _LIVE, map_bytes)
+        except (FileNotFoundError, lmdb.Error):
+            pass
+        _log.error("state-damaged", extra={"detail": f"{path / _LIVE / DATA} cannot be read"})
+        (path / _HEADER).unlink()
+        sync_directory(path)
     shutil.rmtree(path / _LIVE, ignore_errors=True)
-    draft = path / "live.tmp"
-    draft.mkdir()
-    if (about := _newest_snapshot(path)) is not None:
-        shutil.copyfile(path / f"snapshot-{about.number}" / _DATA, draft / _DATA)
-    draft.rename(path / _LIVE)
-    sync_directory(path)
-
-
-def _clear_unfinished(path: Path) -> None:
-    """Delete incomplete files that a crash has left."""
-    for name in ("live.tmp", "snapshot.tmp"):
-        shutil.rmtree(path / name, ignore_errors=True)
-
-
-def _read_state(path: Path) -> LiveState | None:
-    """Read state.json. Returns None if it is missing or there is no live state."""
-    if not (path / _LIVE).is_dir():
-        return None
     try:
-        return msgspec.json.decode((path / _STATE).read_bytes(), type=LiveState)
-    except (FileNotFoundError, msgspec.DecodeError):
-        return None
-
-
-def _snapshots(path: Path) -> list[int]:
-    """The numbers of all snapshots, in ascending order."""
-    numbers = (entry.name.removeprefix("snapshot-") for entry in path.glob("snapshot-*"))
-    return sorted(int(number) for number in numbers if number.isdecimal())
-
-
-def _newest_snapshot(path: Path) -> SnapshotAbout | None:
-    """Find the newest snapshot whose hash is correct, or None."""
-    for number in reversed(_snapshots(path)):
-        about = _about(path, number)
-        if about is None:
-            continue
-        with (path / f"snapshot-{number}" / _DATA).open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() == about.sha256:
-                return about
-    return None
-
-
-def _about(path: Path, number: int) -> SnapshotAbout | None:
-    """Read the description of a snapshot. Returns None if it is damaged."""
-    directory = path / f"snapshot-{number}"
-    try:
-        about = msgspec.json.decode((directory / _ABOUT).read_bytes(), type=SnapshotAbout)
-        is_whole = (directory / _DATA).stat().st_size == about.bytes
-    except (FileNotFoundError, msgspec.DecodeError):
-        return None
-    return about if is_whole and about.number == number else None
-
-
-def _synced_sha256(path: Path) -> tuple[int, str]:
-    """Sync a file. Returns its size and hash. Raises OSError."""
-    with path.open("rb") as file:
+        records = LmdbRecords(path / _LIVE, map_bytes)
+    except lmdb.Error as error:
+        raise DiskFull(f"cannot create the state in {path}: {error}") from error
+    with (path / _LIVE / DATA).open("rb") as file:
         os.fsync(file.fileno())
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
-        return file.tell(), digest
+    replace_file(path / _HEADER, bytes(_HASH_BYTES + _SIZE_BYTES + 2 * records.page_bytes))
+    return records
+
+
+def _restore_header(path: Path) -> bool:
+    """Put the saved header pages back. False if the file is not the one that they belong to."""
+    data = (path / _HEADER).read_bytes()
+    saved = data[_HASH_BYTES:]
+    with (path / _LIVE / DATA).open("r+b") as file:
+        if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
+            return True
+        size_bytes, pages = int.from_bytes(saved[:_SIZE_BYTES], "big"), saved[_SIZE_BYTES:]
+        actual, half = file.read(len(pages)), len(pages) // 2
+        # A commit changes only one of the two pages. Reading beyond the end of a file that was cut
+        # would kill the process.
+        is_related = actual[:half] == pages[:half] or actual[half:] == pages[half:]
+        if not is_related or file.seek(0, os.SEEK_END) < size_bytes:
+            return False
+        if actual != pages:
+            file.seek(0)
+            file.write(pages)
+    return True

@@ -45,7 +45,6 @@ its header is on disk. A new segment begins when the last one has reached 64 MiB
 
 from __future__ import annotations
 
-import errno
 import os
 import secrets
 from collections.abc import Iterable
@@ -57,9 +56,8 @@ import msgspec
 
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Record
-from dwcp_replica.durable.archive import archive_segments
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
-from dwcp_replica.durable.files import write_all
+from dwcp_replica.durable.files import NO_SPACE, write_all
 from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
@@ -82,7 +80,7 @@ from dwcp_runtime.files import replace_file, sync_directory
 __all__ = ["SEGMENT_BYTES", "Damage", "DamageKind", "Wal", "boot_id", "wal_binding"]
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+DROPPED_FILES_MAX: Final = 2
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Record)
@@ -114,7 +112,7 @@ class Wal:
         self, directory: Path, binding: bytes, recovered: RecoveredLog, segment_bytes: int
     ) -> None:
         self._directory = directory
-        self._binding = binding
+        self.binding = binding
         self._segment_bytes = segment_bytes
         self._state = recovered.state
         self._next = recovered.next_ordinal
@@ -149,7 +147,7 @@ class Wal:
             else:
                 wal._broken = LogDamaged(str(recovered.damage))
         except OSError as error:
-            if error.errno in _FULL:
+            if error.errno in NO_SPACE:
                 raise DiskFull(f"no room to open the log in {directory}: free some") from error
             raise DiskFailure(f"cannot open the log in {directory}: {error}") from error
         return wal, records, recovered.damage
@@ -237,29 +235,32 @@ class Wal:
         self.sync()
         return tail.header.segment
 
+    def segments_before(self, segment: int) -> list[Path]:
+        """The files that `remove_before` would delete."""
+        return [segment_path(self._directory, n) for n in range(self._state.first, segment)]
+
     def remove_before(self, segment: int, archive: Path, retention_bytes: int = 0) -> None:
         """Delete the segments before this one, which must have been made by `start_over`.
 
-        Their headers and election certificates are evidence and are copied to the archive first.
+        Their headers and election certificates are evidence: copy them to the archive first.
         Up to `retention_bytes` of whole segments stay there too, for incremental backups.
         Raises DiskFull, and then deletes nothing. Raises DiskFailure.
         """
         self._check_usable()
-        numbers = range(self._state.first, segment)
-        paths = [segment_path(self._directory, number) for number in numbers]
+        paths = self.segments_before(segment)
         state = msgspec.structs.replace(self._state, first=segment)
         try:
-            # Evidence first, then the new start, then the files. After a crash at any point, no
-            # header is lost and no segment is missing.
-            archive_segments(paths, archive, self._binding)
+            # The new start first, then the files, so that no segment is missing after a crash.
             store_state(self._directory, state)
         except OSError as error:
-            if error.errno in _FULL:
-                raise DiskFull(f"no room for the archive in {archive}: free some") from error
-            raise self._fail(f"cannot archive a segment: {error}") from error
+            if error.errno in NO_SPACE:
+                raise DiskFull(f"no room to cut the log in {self._directory}") from error
+            raise self._fail(f"cannot cut the log: {error}") from error
         self._state = state
         self._other_bytes -= sum(path.stat().st_size for path in paths)
         retire(paths, archive, retention_bytes)
+        for dropped in sorted(self._directory.glob("*.dropped"))[:-DROPPED_FILES_MAX]:
+            dropped.unlink()
 
     @property
     def segment(self) -> int:
@@ -291,7 +292,7 @@ class Wal:
         (self._directory / SYNC_FAILED).unlink()
 
     def _begin_segment(self, number: int) -> _Tail:
-        header = SegmentHeader(number, self._next, self._binding, secrets.token_bytes(SALT_BYTES))
+        header = SegmentHeader(number, self._next, self.binding, secrets.token_bytes(SALT_BYTES))
         path = segment_path(self._directory, number)
         state = msgspec.structs.replace(self._state, segment=number)
         try:
@@ -299,7 +300,7 @@ class Wal:
             store_state(self._directory, state)
             fd = os.open(path, os.O_WRONLY)
         except OSError as error:
-            if error.errno in _FULL:
+            if error.errno in NO_SPACE:
                 path.unlink(missing_ok=True)
                 raise DiskFull(f"no room for a new segment in {self._directory}") from error
             raise self._fail(f"cannot begin segment {number}: {error}") from error
@@ -315,7 +316,7 @@ class Wal:
         try:
             write_all(tail.fd, data)
         except OSError as error:
-            if error.errno not in _FULL:
+            if error.errno not in NO_SPACE:
                 raise self._fail(f"write failed: {error}") from error
             self._cut_back(tail)
             raise DiskFull(

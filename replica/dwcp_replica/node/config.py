@@ -17,9 +17,6 @@ EXIT_LOCKED: Final = 75
 EXIT_REFUSED: Final = 78
 """The arguments or the data directory cannot be used: starting again will not help."""
 
-LOG_BYTES_MIN: Final = 64 * 1024 * 1024
-"""The log size from which a snapshot is worth its cost."""
-
 
 @dataclass(frozen=True, slots=True)
 class Address:
@@ -68,7 +65,7 @@ class NodeConfig:
 
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
     - `machine`: "module:Class" of a custom state machine
-    - `log_bytes`: the log size that triggers a snapshot and truncation
+    - `log_bytes`: the growth that triggers a cut of the log; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
     - `client_tls`: the client port uses TLS, with the member's certificate that the genesis names
     - `client_tls_files`: another certificate for the client port
@@ -84,7 +81,7 @@ class NodeConfig:
     token: bytes | None = None
     stay_on_refusal: bool = False
     machine: str | None = None
-    log_bytes: int = LOG_BYTES_MIN
+    log_bytes: int | None = None
     log_retention_bytes: int = 0
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None

@@ -32,6 +32,7 @@ from dwcp_replica.durable import (
     DataDirectory,
     DataFault,
     DirectoryLocked,
+    DiskFull,
     LocalFault,
     LostIdentity,
     MissingDirectory,
@@ -43,6 +44,7 @@ from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import EXIT_LOCKED, EXIT_REFUSED, EXIT_STOPPED, NodeConfig
 from dwcp_replica.node.documents.document_thread import DocumentThread
+from dwcp_replica.node.engine.runner import DISK_FULL_RETRY_S
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.machines import load_machine
@@ -167,12 +169,13 @@ class ReplicaProcess:
             if not await self._restore():
                 return EXIT_STOPPED
             try:
-                running = await self._recover()
+                running = await self._recover_once_there_is_room()
             except DataFault as fault:
                 if (code := self._refuse(fault)) is not None:
                     return code
             else:
-                await self._run_member(running)
+                if running is not None:
+                    await self._run_member(running)
                 return EXIT_STOPPED
         await self._stop.wait()
         return EXIT_STOPPED
@@ -210,6 +213,22 @@ class ReplicaProcess:
                 return False
         self._why_not_started = None
         return True
+
+    async def _recover_once_there_is_room(self) -> RunningReplica | None:
+        """Wait while the disk is full. Returns None if the process is asked to stop first."""
+        while not self._stop.is_set():
+            try:
+                running = await self._recover()
+            except DiskFull as error:
+                if self._why_not_started is None:
+                    _log.error("disk-full", extra={"detail": str(error)})
+                self._why_not_started = "the disk is full"
+                self.metrics.disk_full.set(1)
+                await asyncio.sleep(DISK_FULL_RETRY_S)
+            else:
+                self._why_not_started = None
+                return running
+        return None
 
     async def _recover(self) -> RunningReplica:
         directory, genesis = self._directory, self.record

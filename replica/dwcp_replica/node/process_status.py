@@ -130,6 +130,11 @@ def refresh(
     metrics.unchecked_bytes.labels("inbox").set(sum(running.engine.inbox.held_bytes.values()))
     metrics.unchecked_bytes.labels("documents").set(running.documents.queue.bytes)
     metrics.disk_full.set(running.engine.disk_full)
+    disk = running.volume.view
+    metrics.disk_used_bytes.set(disk.used_bytes)
+    metrics.disk_free_bytes.set(disk.free_bytes)
+    metrics.state_file_bytes.set(disk.state_bytes)
+    metrics.disk_low.set(disk.is_low)
     metrics.connections.set(running.admission.replies.connections)
     for mode in Mode:
         metrics.sync_mode.labels(mode.value).set(running.modes.mode is mode)
@@ -160,6 +165,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
     """While a new epoch waits for the disk, `status.record` is newer than `running.record`."""
     status = running.engine.status
     leads = status.active and status.primary == running.me
+    ended = running.ended
     return {
         "epoch": status.epoch,
         "protocol": status.record.protocol,
@@ -184,6 +190,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "stable_state": status.stable_state.hex() or None,
         "log_base": status.log_base,
         "log_bytes": running.compactor.log_bytes,
+        "disk": running.volume.view,
+        "epoch_reason": ended.reason if ended and ended.epoch == status.epoch - 1 else None,
         "saved_index": status.saved,
         "snapshot_index": running.compactor.snapshot_index,
         "state_transfer": status.transfer,

@@ -1,7 +1,7 @@
 """Restores a member's first state from the backup that the genesis names.
 
-Before its first vote, the member fetches the backup, checks every part, and saves the state in a
-synced snapshot. A marker file records success; without it, the next start repeats the restore.
+Before its first vote, the member fetches the backup, checks every part, and saves the state
+durably. A marker file records success; without it, the next start repeats the restore.
 Members that join later get the state from the others instead.
 """
 
@@ -100,13 +100,12 @@ def _import_backup(
         # of the file could choose this member's state.
         _check_origin(origin, importer.origin)
         importer.settle(signed.record)
-        state.snapshot(signed.record.start_index)
     finally:
         state.close()
     with closing(DocumentFile(directory.documents_path)) as file:
         for name, image in importer.images.items():
             file.replace(Dump(name, image, (), (), ()))
-    # Written after the snapshot is durable, so that a crash repeats the restore.
+    # Written after the state is durable, so that a crash repeats the restore.
     replace_file(directory.path / DONE, msgspec.json.encode(origin))
     extra = {"index": origin.index, "revision": origin.revision, "records": importer.count}
     _log.info("restored", extra=extra)

@@ -54,10 +54,11 @@ from dwcp_replica.consensus.epochs.directory import OUTSIDERS
 from dwcp_replica.durable import (
     DataDirectory,
 )
+from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.clients.admission import Admission
-from dwcp_replica.node.config import DEFAULT_FEATURES, LOG_BYTES_MIN, Address, Feature
+from dwcp_replica.node.config import DEFAULT_FEATURES, Address, Feature
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.engine.intake import Intake
@@ -65,6 +66,7 @@ from dwcp_replica.node.engine.leader_changes import LeaderChanges
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureGate
+from dwcp_replica.node.engine.volume_keeper import VolumeKeeper
 from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
 from dwcp_replica.node.hooks import HookMaker, OutboundHook, ReplyHook
@@ -105,7 +107,7 @@ class RunningReplica:
         recovered: Recovered,
         metrics: ReplicaMetrics,
         make_hooks: HookMaker | None,
-        log_bytes: int = LOG_BYTES_MIN,
+        log_bytes: int | None = None,
         features: frozenset[Feature] = DEFAULT_FEATURES,
         log_retention_bytes: int = 0,
     ) -> None:
@@ -132,10 +134,10 @@ class RunningReplica:
         self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._gate = SignatureGate(recovered.verifier, self._threads)
-        self._state = recovered.state
-        self._checkpoints = recovered.checkpoints
+        self._state, self._checkpoints = recovered.state, recovered.checkpoints
+        archive = Archive(directory.archive_path)
         self.compactor = LogCompactor(
-            recovered.wal, recovered.state, directory.archive_path, log_bytes, log_retention_bytes
+            recovered.wal, recovered.state, archive, log_bytes, log_retention_bytes
         )
         self.engine = Engine(
             recovered.core, store, self._checkpoints, self._journal, self.compactor, self, metrics
@@ -165,7 +167,7 @@ class RunningReplica:
         self._set_up_answers()
         self._set_up_documents(recovered, signer)
         self._set_up_network(recovered, signer, features)
-        self._set_up_proofs()
+        self._set_up_files(recovered)
         self.leader_changes = LeaderChanges(self.record, status.view, self._is_present, metrics)
         self._lease_voter = LeaseVoter(genesis.hash(), recovered.core, store)
 
@@ -176,8 +178,14 @@ class RunningReplica:
             self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
         )
 
-    def _set_up_proofs(self) -> None:
+    def _set_up_files(self, recovered: Recovered) -> None:
         """Load the saved proofs, and add those that reached only the log before a crash."""
+        sign_as = (self.genesis.hash(), lambda: self.signer)
+        self.volume = VolumeKeeper(
+            self._directory.path, recovered, self.engine, self.compactor, sign_as
+        )
+        self.ended: EpochSealed | None = None
+        """The last epoch that this process has sealed, and why."""
         self.proofs = ProofArchive(self._directory.archive_path)
         self.supervisor.guard("proofs", self.proofs.load)()
         for event in self.engine.status.evidence:
@@ -250,6 +258,8 @@ class RunningReplica:
             ("engine", self.engine.run),
             ("signatures", self._gate.run),
             ("connections", self.mesh.dialer.run),
+            ("sync", self.volume.sync_forever),
+            ("volume", self.volume.run),
             ("farewells", self.mesh.dismiss),
             ("failures", self._failures.run),
             ("reads", self.admission.reads.run),
@@ -434,6 +444,7 @@ class RunningReplica:
         await self.mesh.close()
         self._threads.shutdown()
         await self.documents.close()
+        self.volume.close()
         self._journal.close()
         self._checkpoints.drop()
         self._state.close()
@@ -543,6 +554,7 @@ class RunningReplica:
     def _publish_epoch(self, event: EpochSealed | EpochEntered | Unmuted | Retired) -> None:
         match event:
             case EpochSealed(epoch, reason):
+                self.ended = event
                 self._report("epoch-sealed", number=epoch, reason=reason)
             case EpochEntered():
                 self._entered(event)
@@ -557,6 +569,7 @@ class RunningReplica:
         """A quorum has the start of the epoch, so removed members are no longer needed."""
         self.settled = True
         self.mesh.settle()
+        self.volume.settled(self.record.epoch)
         # Keys are erased only now. Until a quorum has the start of the epoch, the cluster may still
         # need the old members (epochs.md, Changing members).
         if self.me is None and self.was_member:

@@ -17,6 +17,7 @@ from dwcp_replica.durable import (
     Damage,
     DamageKind,
     DataDirectory,
+    DiskFull,
     ForeignDirectory,
     Wal,
     wal_binding,
@@ -81,7 +82,11 @@ def recover(
         if damage.kind is DamageKind.MIDDLE:
             wal.close()
             journal, writable = ClosedLog(), None
-    state = StateDirectory.open(directory.state_path)
+    try:
+        state = StateDirectory.open(directory.state_path)
+    except DiskFull:
+        journal.close()
+        raise
     try:
         store = Store(genesis, records=state.records, machine=machine)
     except (ForeignStateError, RestoreFaultError) as error:

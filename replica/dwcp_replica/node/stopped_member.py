@@ -22,13 +22,14 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_replica.durable import DataDirectory, ForeignDirectory
 from dwcp_replica.durable.rekey import KEY, MEMBER, MemberFile
+from dwcp_replica.durable.space import SPARE
 from dwcp_replica.node.startup import recover
 from dwcp_replica.store.backup import full_parts
 from dwcp_replica.store.backup.documents import Holding, holdings_of
 from dwcp_replica.store.machine import StateMachine
 
 _DOCUMENTS = "documents.db"
-_NOT_NEEDED = shutil.ignore_patterns("archive", f"{_DOCUMENTS}*", "lost+found", "*.tmp")
+_NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")
 
 
 def _left_out(folder: str, names: list[str]) -> set[str]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
 
@@ -28,6 +29,9 @@ class CheckpointStore:
         self._stable = 0
         self.saved = store.applied_index
         """The index of the checkpoint from which a restart would continue."""
+        self._backups: list[View] = []
+        self._log_bytes = 0
+        self._before = self._measure()
         if store.target is None:
             self._keep(self.saved)
 
@@ -38,10 +42,33 @@ class CheckpointStore:
 
     # --- what the shell does ---------------------------------------------------------------------
 
+    def executed(self, body_bytes: int) -> bytes | None:
+        """Count an executed entry. If a checkpoint is due, make it and return its digest.
+
+        Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
+        entries, after large deletes, and when a user wants the space back. All members agree on
+        this, because they count from the checkpoint before.
+        """
+        parameters = self._store.record.parameters
+        self._log_bytes += body_bytes
+        stored_bytes, defragments = self._measure()
+        changed_bytes = max(self._log_bytes, self._before[0] - stored_bytes)
+        is_due = (
+            self._store.applied_index % parameters.checkpoint_interval == 0
+            or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
+            or defragments != self._before[1]
+        )
+        return self.checkpoint() if is_due else None
+
+    def _measure(self) -> tuple[int, int]:
+        quota = self._store.key_store.quota
+        return quota.size_bytes, quota.head.defragments
+
     def checkpoint(self) -> bytes:
         """Make a checkpoint of the store's current state. Returns the digest."""
         state = self._store.seal()
         self._sealed.append(self._store.applied_index)
+        self._log_bytes, self._before = 0, self._measure()
         self._commit()
         return state
 
@@ -58,6 +85,7 @@ class CheckpointStore:
     def end_transfer(self) -> bytes:
         """End a state transfer, see Store. Returns the state's digest."""
         self._store.end_transfer()
+        self._log_bytes, self._before = 0, self._measure()
         self.saved = self._store.applied_index
         self._keep(self.saved)
         return self._store.digest()
@@ -67,7 +95,16 @@ class CheckpointStore:
 
         Close it soon. Its methods return None if the records had to close it early.
         """
-        return self._records.view()
+        self._backups = [*self._open_backups(), self._records.view()]
+        return self._backups[-1]
+
+    @property
+    def is_backed_up(self) -> bool:
+        """True while a backup reads a view."""
+        return bool(self._open_backups())
+
+    def _open_backups(self) -> list[View]:
+        return [view for view in self._backups if view.node(b"") is not None]
 
     def drop(self) -> None:
         """Close all views."""
@@ -78,6 +115,12 @@ class CheckpointStore:
         """Write the next part of a checkpoint that is being saved."""
         if self._records.is_writing:
             self._commit()
+
+    def resume_saving(self) -> None:
+        """Save a checkpoint that had to wait, and open its view again if the records closed it."""
+        self._commit()
+        if self._store.target is None and not self.holds(self.saved):
+            self._keep(self.saved)
 
     def _commit(self) -> None:
         # Only stable checkpoints are saved, so that a restarted member can still serve a state that

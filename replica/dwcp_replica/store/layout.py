@@ -15,6 +15,7 @@
     18  (nothing)                    settings for documents
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
+    1d  (nothing)                    Disks: the members' reports, see kv/disks.py
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
 Every value of a key is stored once: the newest in the Live record, and each older one in the event
@@ -55,6 +56,7 @@ ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
+DISKS: Final = b"\x1d"
 ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)

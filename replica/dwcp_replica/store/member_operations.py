@@ -13,12 +13,12 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.members.failed_steps import FailureReport, FailureReported
 from dwcp.wire.members.leases import LeaseVote, LeaseVoted
 from dwcp.wire.members.modes import NetworkReported
+from dwcp.wire.members.volume import DiskReport, DiskReported
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_replica.store.failed_steps import FailedSteps
-from dwcp_replica.store.kv.frontiers import FrontierTable
-from dwcp_replica.store.kv.leases import Leases
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.sessions import RefusalReason
@@ -33,13 +33,12 @@ def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) 
 class MemberOperations:
     """Executes the operations of members."""
 
-    def __init__(
-        self, modes: ModeTable, frontiers: FrontierTable, leases: Leases, failed: FailedSteps
-    ) -> None:
+    def __init__(self, modes: ModeTable, keys: KeyStore, failed: FailedSteps) -> None:
         self._failed = failed
         self._modes = modes
-        self._frontiers = frontiers
-        self._leases = leases
+        self._frontiers = keys.frontiers
+        self._leases = keys.leases
+        self._keys = keys
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         """Check an envelope whose signer is not a client. Returns None if it may be executed."""
@@ -57,13 +56,15 @@ class MemberOperations:
             failure = self._failed.stale(envelope.client, operation)
         elif isinstance(operation, FrontierVote):
             failure = self._frontiers.stale(envelope.client, operation)
+        elif isinstance(operation, DiskReport):
+            failure = self._keys.disks.stale(envelope.client, operation)
         else:
             return self._modes.stale(envelope, body)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
     def take(
         self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, index: int, now_ms: int
-    ) -> NetworkReported | FrontierVoted | LeaseVoted | FailureReported | Failure:
+    ) -> NetworkReported | FrontierVoted | LeaseVoted | FailureReported | DiskReported | Failure:
         """Execute an operation that passed `check`. Raises OverruledError."""
         operation = body.operations[0]
         if isinstance(operation, LeaseVote):
@@ -72,4 +73,7 @@ class MemberOperations:
             return self._failed.take(envelope.client, operation, record)
         if isinstance(operation, FrontierVote):
             return self._frontiers.vote(envelope.client, operation, record)
+        if isinstance(operation, DiskReport):
+            head = self._keys.keys.head
+            return self._keys.disks.take(envelope.client, operation, record, now_ms, head)
         return self._modes.take(envelope, body, index, now_ms)

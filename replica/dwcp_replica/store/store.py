@@ -33,7 +33,6 @@ from msgspec import Struct
 
 from dwcp.wire.chain import Entry
 from dwcp.wire.codes import Code
-from dwcp.wire.documents.frontiers import FrontierVote
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
@@ -41,9 +40,7 @@ from dwcp.wire.envelope import (
     decode_batch,
     decode_body,
 )
-from dwcp.wire.members.failed_steps import FailureReport
-from dwcp.wire.members.leases import LeaseVote
-from dwcp.wire.members.modes import ModeSetRequest, NetworkReport
+from dwcp.wire.members.modes import ModeSetRequest
 from dwcp.wire.operations import (
     CloseSession,
     Command,
@@ -51,6 +48,7 @@ from dwcp.wire.operations import (
     Deferred,
     EnvelopeFailure,
     Failure,
+    MemberOperation,
     OpenSession,
     Operation,
     PutRequest,
@@ -401,8 +399,7 @@ class Store:
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
         self.failed: FailedSteps = FailedSteps(self.storage)
-        keys = self._keys
-        self.members = MemberOperations(self.modes, keys.frontiers, keys.leases, self.failed)
+        self.members = MemberOperations(self.modes, self._keys, self.failed)
         if self.storage.target is not None:
             return
         record = self.storage.get(ROOT)
@@ -609,6 +606,7 @@ class Store:
         answer_bytes = self._limits.answer_bytes
         if type(operation) is RangeRequest or type(operation) is TxnRequest:  # the usual ones first
             return self._keys.execute(operation, answer_bytes, client, budget)
+        assert not isinstance(operation, OpenSession | MemberOperation), "refused in a session"
         match operation:
             case Command(payload):
                 return self._command(payload, client)
@@ -617,8 +615,6 @@ class Store:
             case ModeSetRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.set(operation, self.applied_index, self.stamp_ms, may=may), 0
-            case OpenSession() | NetworkReport() | FrontierVote() | LeaseVote() | FailureReport():
-                raise AssertionError(f"a {type(operation).__name__} in a session was not refused")
             case _:
                 return self._keys.execute(operation, answer_bytes, client, budget)
 

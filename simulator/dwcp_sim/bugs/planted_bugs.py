@@ -13,6 +13,7 @@ from typing import Final
 from dwcp_sim.bugs import (
     client_bugs,
     clock_bugs,
+    disk_bugs,
     epoch_bugs,
     evidence_bugs,
     goal_bugs,
@@ -370,6 +371,7 @@ PLANTED: Final = {
         *lease_bugs.BUGS,
         *quota_bugs.BUGS,
         *clock_bugs.BUGS,
+        *disk_bugs.BUGS,
         *evidence_bugs.BUGS,
         *switch_bugs.BUGS,
         *leader_change_bugs.BUGS,

@@ -114,8 +114,8 @@ def votes_cut_with_the_log(patches: Patches) -> None:
     """When the log is compacted, this replica's VIEW-CHANGE is lost."""
     original = collection.durable
 
-    def durable(core: Core) -> list[Any]:
-        return [r for r in original(core) if type(r).__name__ != "ViewChangeRecord"]
+    def durable(core: Core, saved: int = 0) -> list[Any]:
+        return [r for r in original(core, saved) if type(r).__name__ != "ViewChangeRecord"]
 
     patches.set(collection, "durable", durable)
 
@@ -124,8 +124,8 @@ def certificate_cut_with_the_log(patches: Patches) -> None:
     """When the log is compacted, the highest prepared certificate and its branch are lost."""
     original = collection.durable
 
-    def durable(core: Core) -> list[Any]:
-        kept = [r for r in original(core) if type(r).__name__ != "BranchRecord"]
+    def durable(core: Core, saved: int = 0) -> list[Any]:
+        kept = [r for r in original(core, saved) if type(r).__name__ != "BranchRecord"]
         return [
             r for r in kept if getattr(getattr(r, "certificate", None), "kind", "") != "prepare"
         ]

@@ -17,7 +17,9 @@ from dwcp._session.outcomes import Answered
 from dwcp._session.reply_checker import Lie
 from dwcp.wire.envelope import decode_results
 from dwcp.wire.epochs import EpochReady
-from dwcp.wire.members.peer import Append, Appended, Commit, PeerMessage, Prepare
+from dwcp.wire.members.peer import Append, Appended, Commit, Entry, Header, PeerMessage, Prepare
+from dwcp.wire.members.switch import SwitchRequest
+from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp.wire.operations import EnvelopeFailure, RangeRequest
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.records import EpochRecord
@@ -25,6 +27,7 @@ from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     CheckpointStable,
+    EntryRecord,
     EpochBegun,
     Event,
     EvidenceFound,
@@ -40,7 +43,7 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.past_epochs import RECORDS_MAX
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
+from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.store.kv.watch_events import read_page
@@ -68,6 +71,7 @@ class Checker:
     """Checks everything that honest replicas do against their guarantees."""
 
     def __init__(self, scenario: Scenario) -> None:
+        self._entries: dict[bytes, Entry] = {}
         self.submitted: set[bytes] = set()
         self.chain: dict[int, bytes] = {}
         self.events: list[tuple[int, Event]] = []
@@ -82,7 +86,6 @@ class Checker:
         self._restarts = 0
         self._liars = frozenset(scenario.liars)
         self._faulty = scenario.faulty if scenario.trust == "Byzantine" else frozenset[int]()
-        self._interval = scenario.interval
         self._crash = scenario.trust == "Crash"
         self.epochs = 1
         self._window = WINDOW_INTERVALS * max(scenario.interval, IN_FLIGHT_MAX)
@@ -114,7 +117,7 @@ class Checker:
         self._held_at_start[host.me] = host.core.status().last
         if host.store.target is None:
             self._reached[host.me] = max(self._reached.get(host.me, 0), index)
-        if index % self._interval == 0 and index and host.store.target is None:
+        if index and host.store.target is None:
             self._check_same_state(host, index, host.store.digest())
 
     def durable(self, host: Host, record: Record) -> None:
@@ -125,6 +128,8 @@ class Checker:
             self._promises[host.me].durable(record)
         except BrokenPromiseError as broken:
             self._fail(host, f"promise: {broken}")
+        if isinstance(record, EntryRecord) and self._scenario.store is not None:
+            self._entries[record.entry.header.hash()] = record.entry
         if isinstance(record, EpochBegun):
             self._check_epoch_record(host, record.certified.record, record.certified.view)
         if not isinstance(record, CertificateRecord):
@@ -199,6 +204,12 @@ class Checker:
                 self._fail(host, f"promise: READY in epoch {message.epoch} without its start state")
         if isinstance(message, (Prepare, Commit)) and message.header.epoch:
             self._check_holds_start(host, message.header.epoch)
+        if isinstance(message, Prepare):
+            self._check_log_bytes(host, message.header)
+        if isinstance(message, SwitchRequest):
+            is_refresh = message.protocol == self._records[message.epoch].protocol
+            if is_refresh and not (message.frees_evidence or self._scenario.faulty):
+                self._fail(host, "promise: asked for a refresh although nobody is mute")
         if isinstance(message, (Append, Appended)):
             self._check_heartbeat(host, message)
         try:
@@ -206,6 +217,17 @@ class Checker:
             self._promises[host.me].sent(message, host.incarnation, mute=mute)
         except BrokenPromiseError as broken:
             self._fail(host, f"promise: {broken}")
+
+    def _check_log_bytes(self, host: Host, header: Header) -> None:
+        """A member votes for no entry that follows too many bytes above its stable checkpoint."""
+        ledger = self._promises[host.me].of(header.epoch)
+        size_bytes, at, count = 0, header.prev, 0
+        while (entry := self._entries.get(at)) is not None and entry.header.index > ledger.stable:
+            count += entry.header.term == header.term
+            size_bytes, at = size_bytes + len(entry.body), entry.header.prev
+        limit_bytes = ACCEPTED_INTERVALS * checkpoint_bytes(host.genesis.parameters.quota_bytes)
+        if size_bytes >= limit_bytes and count > IN_FLIGHT_MAX:
+            self._fail(host, f"promise: voted above {size_bytes} bytes without a checkpoint")
 
     def _check_heartbeat(self, host: Host, message: Append | Appended) -> None:
         """A follower may confirm only a heartbeat of its term, because reads depend on that."""

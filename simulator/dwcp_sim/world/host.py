@@ -24,6 +24,7 @@ from dwcp.wire.envelope import (
 )
 from dwcp.wire.members.peer import Entry, PeerMessage, decode_message, encode_message
 from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.members.volume import VOLUME_BYTES_MIN
 from dwcp.wire.query import (
     Query,
     QueryReply,
@@ -49,6 +50,7 @@ from dwcp_replica.consensus.effects import (
     Ready,
     Received,
     Record,
+    Refresh,
     Restored,
     Retired,
     Saved,
@@ -80,6 +82,8 @@ from dwcp_sim.world.observer import Observer
 from dwcp_sim.world.process import Process, reraise
 
 WALL_START_MS = 1_700_000_000_000
+EVIDENCE_ENTRIES = 30
+"""With a small quota, about this many entries fill a member's archive."""
 SNAPSHOT = 0.3
 """The share of stable checkpoints after which a snapshot is made and the log is compacted."""
 CLOCK_STEP_MS = 8
@@ -459,7 +463,7 @@ class Host:
             return None
         self._saving_due = False
         self._saving = self.records.committed
-        return self.core.durable()
+        return self.core.durable(self.checkpoints.saved)
 
     def _synced(self, count: int) -> None:
         incarnation = self.incarnation
@@ -536,9 +540,7 @@ class Host:
         if slow is not None:
             self.feed(slow)
         self.reads.answer_pulls()
-        state = None
-        if index % self.store.record.parameters.checkpoint_interval == 0:
-            state = self.checkpoints.checkpoint()
+        if (state := self.checkpoints.executed(len(entry.body))) is not None:
             self.observer.digested(self, index, state)
         self.feed(Applied(index, state, self.checkpoints.saved, self.store.has_garbage))
 
@@ -546,6 +548,11 @@ class Host:
         self.checkpoints.stable(index)
         self._saving_due = self._saving_due or self._random.random() < SNAPSHOT
         self.feed(Saved(self.checkpoints.saved))
+        # The members' archives are not equally large, so they don't ask at the same time.
+        record = self.record
+        is_small = record.parameters.quota_bytes < VOLUME_BYTES_MIN // 4
+        if is_small and index - record.start_index >= EVIDENCE_ENTRIES + self.me % 4 * 4:
+            self.feed(Refresh(record.epoch))
 
     def _send(self, out: Outbound) -> None:
         message = out.message

@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from dwcp.wire.status import StoreView
+from dwcp.wire.status import DiskView, StoreView
 from dwcp_operator.plan.agreement import agreement
 from dwcp_operator.plan.observation import (
     Desired,
@@ -101,10 +101,13 @@ def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> Non
         report(store=StoreView(99, data_bytes, 100, full=data_bytes > 90, compact_revision=0))
         for data_bytes in (95, 76)
     )
+    low = replace(report(), disk=DiskView(is_low=True))
     for reports, verdict in (
         ((full, report(), report(), report()), ("False", "HasSpace")),
         ((full, nearly, report(), report()), ("False", "NearlyFull")),
         ((full, full, full, report()), ("True", "NoSpace")),
+        ((low, report(), report(), report()), ("False", "DiskLow")),
+        ((low, low, full, full), ("True", "DiskLow")),
         ((full, None, None, None), ("Unknown", "NoAgreement")),
     ):
         assert verdicts(observed(*reports))["StoreFull"] == verdict

@@ -68,3 +68,10 @@ def test_a_suspicion_of_f_plus_one_members_is_reported_once() -> None:
     worse = calm.model_copy(update={"members": (suspect,)})
     assert reasons(calm, worse) == ["MemberSuspected"]
     assert reasons(worse, worse) == []
+
+
+def test_a_refresh_for_the_evidence_is_reported_once() -> None:
+    before = status(1, "True")
+    after = before.model_copy(update={"epoch": 1, "epoch_reason": "evidence"})
+    assert [event.reason for event in transitions(before, after)] == ["EpochRefreshed"]
+    assert not list(transitions(after, after))

@@ -5,9 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from dwcp_replica.durable import ForeignDirectory, Wal
-from dwcp_replica.durable.archive import read_archive
+from dwcp.wire.status import EvidenceView
+from dwcp_replica.consensus.effects import EntryRecord
+from dwcp_replica.durable import ForeignDirectory, Wal, proofs
+from dwcp_replica.durable.archive import Archive, read_archive
 from support.durable.logs import BINDING
 from support.durable.logs import entry_record as entry
 
@@ -27,10 +30,15 @@ def written(path: Path) -> tuple[Wal, int]:
     return wal, wal.start_over([entry(35), entry(36)])
 
 
+def cut(wal: Wal, segment: int, path: Path, archive: Archive | None = None) -> None:
+    (archive or Archive(path / "archive")).add(wal.segments_before(segment), BINDING)
+    wal.remove_before(segment, path / "archive")
+
+
 def test_a_compacted_log_starts_with_its_replacement_records(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
     before = wal.total_bytes
-    wal.remove_before(segment, tmp_path / "archive")
+    cut(wal, segment, tmp_path)
     wal.append([entry(37)])
     wal.close()
     assert wal.total_bytes < before
@@ -52,7 +60,7 @@ def test_an_interrupted_removal_of_segments_is_completed_at_the_next_start(tmp_p
     wal, segment = written(tmp_path)
     first = tmp_path / "wal" / f"{1:016d}.seg"
     kept = first.read_bytes()
-    wal.remove_before(segment, tmp_path / "archive")
+    cut(wal, segment, tmp_path)
     first.write_bytes(kept)
     again, records = opened(tmp_path)
     assert records == [entry(35), entry(36)]
@@ -62,7 +70,7 @@ def test_an_interrupted_removal_of_segments_is_completed_at_the_next_start(tmp_p
 
 def test_a_missing_first_segment_is_damage(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
-    wal.remove_before(segment, tmp_path / "archive")
+    cut(wal, segment, tmp_path)
     wal.close()
     (tmp_path / "wal" / f"{segment:016d}.seg").unlink()
     _, records, damage = Wal.open(tmp_path / "wal", binding=BINDING, segment_bytes=2000)
@@ -73,10 +81,10 @@ def test_a_missing_first_segment_is_damage(tmp_path: Path) -> None:
 
 def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
-    wal.remove_before(segment, tmp_path / "archive")
+    cut(wal, segment, tmp_path)
     for number in range(37, 60):
         wal.append([entry(number)])
-    wal.remove_before(wal.start_over([entry(59)]), tmp_path / "archive")
+    cut(wal, wal.start_over([entry(59)]), tmp_path)
     kept = [header for one in read_archive(tmp_path / "archive") for header in one.headers]
     wanted = {entry(number).entry.header for number in range(1, 60)}
     assert set(kept) == wanted
@@ -84,7 +92,7 @@ def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
 
 def test_reading_a_damaged_archive_raises_an_error(tmp_path: Path) -> None:
     wal, segment = written(tmp_path)
-    wal.remove_before(segment, tmp_path / "archive")
+    cut(wal, segment, tmp_path)
     (path,) = (tmp_path / "archive").iterdir()
     data = bytearray(path.read_bytes())
     data[-7] ^= 1
@@ -100,5 +108,33 @@ def test_a_damaged_segment_is_not_removed(tmp_path: Path) -> None:
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
     with pytest.raises(ForeignDirectory, match="damaged"):
-        wal.remove_before(segment, tmp_path / "archive")
+        cut(wal, segment, tmp_path)
     assert (tmp_path / "wal" / f"{1:016d}.seg").exists()
+
+
+def test_the_archive_keeps_only_epochs_that_are_needed_up_to_a_limit(tmp_path: Path) -> None:
+    wal, _ = opened(tmp_path)
+    archive, first = Archive(tmp_path / "archive"), entry(1).entry
+
+    def add(*epochs: int) -> list[int]:
+        headers = (replace(first.header, epoch=epoch) for epoch in epochs)
+        wal.append([EntryRecord(replace(first, header=header)) for header in headers])
+        cut(wal, wal.start_over([]), tmp_path, archive)
+        return [header.epoch for one in read_archive(archive.path) for header in one.headers]
+
+    assert add(1, 2) == [1, 2]
+    archive.first_epoch = 2
+    assert add(1, 3) == [2, 3]
+    assert Archive(archive.path).size_bytes(3) == archive.size_bytes(3) > 0
+    archive.limit_bytes = 2 * archive.size_bytes(3)
+    assert add(4) == [3, 4]
+
+
+def test_only_the_newest_proofs_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proofs, "PROOFS_MAX", 2)
+    kept = proofs.ProofArchive(tmp_path)
+    for number in range(4):
+        kept.add(bytes([number]), EvidenceView(f"m{number}", "fork", 1, 1, b""))
+    Archive(tmp_path).prune()
+    assert list(kept.by_member) == ["m2", "m3"]
+    assert len(list(tmp_path.iterdir())) == 2

@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import os
+import secrets
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
-import msgspec
 import pytest
 
+from dwcp_replica.durable import DiskFailure, state_files
 from dwcp_replica.durable.lmdb_records import DIGEST_AT_ONCE_MAX, LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from support.durable.states import killed, written
 
 
-def as_after_a_reboot(path: Path) -> None:
-    """Simulate what the next process finds after a machine reboot."""
-    state = msgspec.json.decode((path / "state.json").read_bytes())
-    state["boot_id"] = "another"
-    (path / "state.json").write_bytes(msgspec.json.encode(state))
+def data_file(directory: StateDirectory) -> Path:
+    return directory.path / "live" / "data.mdb"
 
 
-def test_a_killed_process_loses_nothing_that_it_committed(tmp_path: Path) -> None:
+def test_a_killed_process_loses_nothing_that_it_synced(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     digest = written(directory, 0, 500)
     directory.records.set(b"uncommitted", b"")
@@ -33,75 +32,148 @@ def test_a_killed_process_loses_nothing_that_it_committed(tmp_path: Path) -> Non
     again.close()
 
 
-def test_after_a_machine_crash_the_state_is_rebuilt_from_the_snapshot(tmp_path: Path) -> None:
+def test_a_machine_crash_may_leave_any_pages_of_a_commit(tmp_path: Path) -> None:
+    seed = secrets.randbits(32)
+    print(f"replay: set seed = {seed}")
+    draw, directory = Random(seed), StateDirectory.open(tmp_path / "state")
+    for round_ in range(12):
+        digest = written(directory, 100 * round_, 100 * round_ + 100)
+        directory.sync()
+        records, size = directory.records, directory.records.page_bytes
+        synced, before = data_file(directory).read_bytes(), dict(records.scan(b""))
+        records.update({key: draw.randbytes(50) for key in draw.sample(sorted(before), 80)})
+        records.commit()
+        records.close()
+        mixed = bytearray(data_file(directory).read_bytes())
+        for at in range(0, len(mixed), size):
+            if draw.random() < 0.5:
+                mixed[at : at + size] = synced[at : at + size].ljust(size, b"\0")
+        data_file(directory).write_bytes(mixed)
+        directory = StateDirectory.open(directory.path)
+        assert (directory.records.digest(), directory.records.target) == (digest, None)
+        assert dict(directory.records.scan(b"")) == before
+    directory.close()
+
+
+def test_a_commit_waits_until_the_one_before_is_synced(tmp_path: Path) -> None:
+    """It could overwrite the pages of the last state that is durable."""
     directory = StateDirectory.open(tmp_path / "state")
-    digest = written(directory, 0, 500)
-    directory.snapshot(7)
-    assert written(directory, 500, 600) != digest
-    as_after_a_reboot(killed(directory))
-    again = StateDirectory.open(tmp_path / "state")
-    assert again.snapshot_index == 7
+    directory.on_commit, records = lambda: None, directory.records
+    for index in (10, 20):
+        records.set(b"k", b"%d" % index)
+        records.seal(index)
+    assert (records.write(10), records.write(20)) == (10, None)
+    directory.sync()
+    assert records.write(20) == 20
+    directory.close()
+
+
+def test_a_torn_header_leaves_the_synced_state(tmp_path: Path) -> None:
+    directory = StateDirectory.open(tmp_path / "state")
+    digest = written(directory, 0, 50)
+    header = killed(directory) / "header"
+    header.write_bytes(header.read_bytes()[:512].ljust(header.stat().st_size, b"x"))
+    again = StateDirectory.open(directory.path)
     assert again.records.digest() == digest
-    assert again.records.get(b"k000599") is None
     again.close()
 
 
-def test_a_cleanly_closed_state_survives_a_reboot(tmp_path: Path) -> None:
+@pytest.mark.parametrize("harm", ["zeros", "cut", "gone"])
+def test_an_unreadable_state_is_replaced_by_an_empty_one(tmp_path: Path, harm: str) -> None:
     directory = StateDirectory.open(tmp_path / "state")
-    digest = written(directory, 0, 50)
-    directory.close()
-    as_after_a_reboot(directory.path)
-    again = StateDirectory.open(directory.path)
-    assert again.records.digest() == digest
-    as_after_a_reboot(killed(again))
-    third = StateDirectory.open(directory.path)
-    assert third.records.get(b"k000001") is None, "a stop in order counts once"
-    third.close()
-
-
-@pytest.mark.parametrize("harm", ["byte", "cut", "about", "gone"])
-def test_a_damaged_snapshot_is_not_used(tmp_path: Path, harm: str) -> None:
-    directory = StateDirectory.open(tmp_path / "state")
-    written(directory, 0, 50)
-    directory.snapshot(3)
-    data = directory.path / "snapshot-1" / "data.mdb"
+    written(directory, 0, 500)
+    killed(directory)
+    data = data_file(directory)
     match harm:
-        case "byte":
-            bad = bytearray(data.read_bytes())
-            bad[len(bad) // 2] ^= 1
-            data.write_bytes(bad)
+        case "zeros":
+            data.write_bytes(bytes(data.stat().st_size))
         case "cut":
-            os.truncate(data, 4096)
-        case "about":
-            (data.parent / "about.json").write_text("{}")
+            os.truncate(data, data.stat().st_size // 2)
         case _:
             data.unlink()
-    as_after_a_reboot(killed(directory))
     again = StateDirectory.open(directory.path)
     assert list(again.records.scan(b"")) == []
     again.close()
 
 
-def test_an_unreadable_live_state_is_rebuilt(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_changed_value_is_dropped_and_the_state_is_fetched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
+) -> None:
     directory = StateDirectory.open(tmp_path / "state")
-    digest = written(directory, 0, 50)
-    directory.snapshot(3)
-    (killed(directory) / "live" / "data.mdb").write_bytes(bytes(65536))
+    directory.records.set(b"account", b"balance=1")
+    digest = written(directory, 0, 500)
+    killed(directory)
+    data = data_file(directory)
+    data.write_bytes(data.read_bytes().replace(b"balance=1", b"balance=9"))
+    if is_running:
+        monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
+        directory = StateDirectory.open(directory.path)
+        with pytest.raises(DiskFailure, match="a restart repairs it"):
+            directory.check(60.0)
+        directory.close()
+    records = (again := StateDirectory.open(directory.path)).records
+    assert records.target is not None
+    assert (records.get(b"account"), records.get(b"k000499")) == (None, b"v499")
+    records.set(b"account", b"balance=1")
+    assert records.digest() == digest
+    again.close()
+
+
+def mostly_deleted(path: Path) -> StateDirectory:
+    directory = StateDirectory.open(path)
+    directory.records.update({b"big%d" % number: bytes(10_000) for number in range(200)})
+    written(directory, 0, 50)
+    for number in range(200):
+        directory.records.remove(b"big%d" % number)
+    directory.records.commit()
+    return directory
+
+
+@pytest.mark.parametrize("crash", ["copied", "replaced", "synced"])
+def test_a_copy_gives_space_back_and_survives_a_crash(tmp_path: Path, crash: str) -> None:
+    directory = mostly_deleted(tmp_path / "state")
+    records, digest = directory.records, directory.records.digest()
+    directory.begin_copy()
+    records.set(b"meanwhile", b"v")
+    records.seal(10)
+    assert records.write(10) is None
+    directory.copy()
+    if crash != "copied":
+        assert directory.end_copy()
+        assert data_file(directory).stat().st_size < 100_000
+        assert (records.get(b"meanwhile"), records.get(b"k000049")) == (b"v", b"v49")
+    if crash == "synced":
+        assert records.write(10) == 10
+        digest = records.digest()
+        directory.sync()
+    records.close()
     again = StateDirectory.open(directory.path)
+    assert again.records.digest() == digest
+    assert sorted(path.name for path in again.path.iterdir()) == ["header", "live"]
+    again.close()
+
+
+def test_a_copy_is_not_used_after_a_commit_that_could_not_wait(tmp_path: Path) -> None:
+    directory = mostly_deleted(tmp_path / "state")
+    directory.begin_copy()
+    directory.copy()
+    digest = written(directory, 50, 60)
+    assert not directory.end_copy()
+    again = StateDirectory.open(killed(directory))
     assert again.records.digest() == digest
     again.close()
 
 
-def test_older_and_unfinished_snapshots_are_deleted(tmp_path: Path) -> None:
-    directory = StateDirectory.open(tmp_path / "state")
-    written(directory, 0, 50)
-    directory.snapshot(3)
-    directory.snapshot(9)
-    (directory.path / "snapshot.tmp").mkdir()
-    again = StateDirectory.open(killed(directory))
-    assert sorted(p.name for p in again.path.glob("snap*")) == ["snapshot-2"]
-    assert again.snapshot_index == 9
-    again.close()
+def test_a_view_cannot_make_the_file_grow_without_a_limit(tmp_path: Path) -> None:
+    records = LmdbRecords(tmp_path)
+    records.view_bytes_max = 1_000_000
+    records.view()
+    for number in range(100):
+        records.set(b"k", bytes([number]) * 100_000)
+        records.commit()
+    assert records.used_bytes < 1_500_000
+    records.close()
 
 
 def test_a_full_map_grows_and_closes_open_views(tmp_path: Path) -> None:
@@ -116,7 +188,7 @@ def test_a_full_map_grows_and_closes_open_views(tmp_path: Path) -> None:
     assert view.get(b"a") is None, "nobody may read while the map is replaced"
     assert records.view().get(b"k1999") == bytes(1000)
     assert records.used_bytes > 2_000_000
-    records.close(sync=False)
+    records.close()
 
 
 def test_the_target_of_a_state_transfer_survives_a_restart(tmp_path: Path) -> None:
@@ -243,4 +315,4 @@ def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> 
         records.remove(key)
     records.update({b"\x10put": b"v"})
     assert not records._changed
-    records.close(sync=False)
+    records.close()

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from dwcp.wire.operations import RangeRequest, RangeResponse
@@ -78,22 +77,20 @@ async def test_a_member_restarts_from_its_compacted_log_without_a_state_transfer
 
 
 @pytest.mark.slow
-async def test_after_a_machine_crash_a_member_continues_from_its_snapshot(tmp_path: Path) -> None:
-    async with Tasks(tmp_path, log_bytes=LOG_BYTES) as cluster:
+async def test_a_member_repairs_a_value_that_its_disk_has_changed(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         place = cluster.places[1]
-        await until_cut(cluster, client, place)
-        await write(cluster, client, cluster.places, 5)
+        client.agreed(await cluster.http.post_all(cluster.places, client.put(b"a", b"balance=1")))
+        await write(cluster, client, cluster.places, 25)
         await cluster.stop(place)
-        state = place.data / "state" / "state.json"
-        other = {**msgspec.json.decode(state.read_bytes()), "boot_id": "other", "is_synced": False}
-        state.write_bytes(msgspec.json.encode(other))
+        data = place.data / "state" / "live" / "data.mdb"
+        data.write_bytes(data.read_bytes().replace(b"balance=1", b"balance=9"))
         cluster.start(place)
         await cluster.http.all_ready([place])
-        await all_at(cluster, cluster.places)
-        await write(cluster, client, cluster.places, 25)
+        assert await value(cluster, client, cluster.places, b"a") == b"balance=1"
         lost = 'dwcp_state_transfers_total{reason="state-lost"}'
-        assert await cluster.http.metric(place, lost) == 0
+        assert await cluster.http.metric(place, lost) == 1
 
 
 async def test_a_member_that_was_away_fetches_the_state(tmp_path: Path) -> None:

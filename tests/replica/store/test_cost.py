@@ -238,7 +238,7 @@ def test_the_cost_does_not_depend_on_what_a_member_holds_in_memory(tmp_path: Pat
         for operation in (DeleteRangeRequest(b"0", b"05"), count, RangeRequest(b"0", b"06")):
             store.execute(operation, ANSWER_BYTES)
         costs.append(store.meter.used - before)
-    on_disk.close(sync=False)
+    on_disk.close()
     assert costs[0] == costs[1]
 
 
@@ -267,7 +267,7 @@ def test_records_that_were_deleted_since_the_last_commit_are_skipped_at_once(
     lookups = 0
     for number in range(1, 101):
         assert list(records.scan(b"%04d" % number, b"0900", reverse=reverse)) == []
-    records.close(sync=False)
+    records.close()
     assert lookups < 1000
 
 

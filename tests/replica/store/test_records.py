@@ -31,7 +31,7 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Make]:
 
     yield MemoryRecords if request.param == "memory" else on_disk
     for records in opened:
-        records.close(sync=False)
+        records.close()
 
 
 def test_scan_is_ordered_and_half_open(make: Make) -> None:
@@ -134,7 +134,7 @@ def test_records_in_memory_and_on_disk_behave_like_a_dictionary(
             assert records.digest() == scratch.root()
             records.commit()
             assert dict(records.scan(b"")) == model
-        disk.close(sync=False)
+        disk.close()
 
 
 def test_later_writes_do_not_change_a_view(make: Make) -> None:

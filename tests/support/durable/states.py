@@ -20,8 +20,9 @@ def written(directory: StateDirectory, start: int, stop: int) -> bytes:
 
 
 def killed(directory: StateDirectory) -> Path:
-    """Simulate a killed process: no clean shutdown."""
-    directory.records.close(sync=False)
+    """Simulate a killed process, after the sync of its last commit."""
+    directory.sync()
+    directory.records.close()
     return directory.path
 
 
@@ -36,6 +37,7 @@ def check_full_disk() -> None:
         directory.records.set(b"big%d" % number, bytes(1000))
     for _ in range(3):
         assert not directory.records.commit()
+    assert Path("state/live/data.mdb").stat().st_size < 100_000, "the attempt's space is freed"
     with pytest.raises(DiskFull, match="no room"):
         directory.records.set_target((1, bytes(32)))
     assert directory.records.target is None

@@ -30,6 +30,7 @@ from dwcp.wire.envelope import (
 )
 from dwcp.wire.members.failed_steps import FailureReport
 from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest
+from dwcp.wire.members.volume import DiskReport
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import scope_of
 from dwcp.wire.watch import LAST, Pull
@@ -78,7 +79,7 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
         try:
             _Round(report, draw, records, large=large).run()
         finally:
-            records.close(sync=False)
+            records.close()
 
 
 class _Round:
@@ -167,6 +168,7 @@ class _Round:
             operation = given or values.of(kind, wide=draw.random() < 0.05)
             # No honest member invents a failure, and a quorum that does stops the others.
             members = self.genesis.members[: 2 if kind is FailureReport else None]
+            members = members[:1] if kind is DiskReport else members  # two would stop all writes
             for member in draw.sample(members, draw.randint(1, len(members))):
                 self.execute(member.identity, EnvelopeBody(0, 0, 0, (operation,)))
             return

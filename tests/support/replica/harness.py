@@ -71,7 +71,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.lies import STRATEGIES
-from dwcp_replica.node.config import DEFAULT_FEATURES, LOG_BYTES_MIN, Address, Feature, NodeConfig
+from dwcp_replica.node.config import DEFAULT_FEATURES, Address, Feature, NodeConfig
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
@@ -125,7 +125,7 @@ class Place:
         tls = self.client_tls or self.client_tls_files is not None
         return f"{'https' if tls else 'http'}://127.0.0.1:{self.client_port}"
 
-    def config(self, log_bytes: int = LOG_BYTES_MIN) -> NodeConfig:
+    def config(self, log_bytes: int | None = None) -> NodeConfig:
         return NodeConfig(
             log_bytes=log_bytes,
             data=self.data,
@@ -570,7 +570,7 @@ class Tasks:
         directory: Path,
         count: int = 4,
         liars: Mapping[int, str] | None = None,
-        log_bytes: int = LOG_BYTES_MIN,
+        log_bytes: int | None = None,
         features: Mapping[int, frozenset[Feature]] | None = None,
         make_hooks: HookMaker | None = None,
     ) -> None:

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "b5c3ea9759388ea5183be10bb4f6b2e97e4c4ebb25691b4abe3c559296560092"
+GOLDEN = "2f460903949d8ece01b8df3448e47613fc776cb9e699ac5552c2e25e4ec6a04e"
 """The digest of the state after `scenario`."""
 
 

@@ -20,17 +20,22 @@ CLIENTS_MAX = 256
 Hold = Literal["as-is", "force", "release"]
 
 
-class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
-    """A member asks to end `epoch` and to continue with `protocol` and the same members."""
+class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request", omit_defaults=True):
+    """A member asks to end `epoch` and to continue with `protocol` and the same members.
+
+    With `frees_evidence`, it asks because the epoch's evidence takes too much disk space.
+    """
 
     epoch: Count
     protocol: Protocol
     member: Annotated[int, Meta(ge=0, lt=MEMBERS_MAX)]
     sig: Signature
+    frees_evidence: bool = False
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the member signs."""
         payload = self.epoch.to_bytes(8, "big") + self.protocol.encode()
+        payload += b" evidence" if self.frees_evidence else b""
         return scope.signing_bytes("switch-request", payload)
 
 

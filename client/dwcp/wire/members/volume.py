@@ -6,7 +6,12 @@ quota, so that they need no further setting.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
+
+from dwcp.wire.signing import Count
 
 MIB: Final = 1024**2
 QUOTA_BYTES_MAX: Final = 8 * 1024 * MIB
@@ -26,3 +31,73 @@ def largest_quota_bytes(volume_bytes: int, log_retention_bytes: int = 0) -> int:
 def documents_file_bytes(quota_bytes: int) -> int:
     """The space for the documents' database on each member, with its temporary files."""
     return quota_bytes // 2
+
+
+def checkpoint_bytes(quota_bytes: int) -> int:
+    """This many bytes of entries make a checkpoint due, however few entries they are."""
+    return max(1, min(quota_bytes // 64, 8 * MIB))
+
+
+@dataclass(frozen=True, slots=True)
+class Shares:
+    """The limits that one member sets itself, in bytes.
+
+    - `log_growth_bytes`: the log is cut when it has grown by this much.
+    - `log_bytes`: the room that the log needs, also while it is being cut.
+    - `evidence_bytes`: with this much evidence in the archive, the member asks for a new epoch.
+    - `view_bytes`: the state's file does not grow beyond this for the sake of old checkpoints.
+    - `reserve_bytes`: with less room than this beside the log's, space is low.
+    - `spare_bytes`: the size of a file that is deleted when the disk is full.
+    """
+
+    log_growth_bytes: int
+    log_bytes: int
+    evidence_bytes: int
+    view_bytes: int
+    reserve_bytes: int
+    spare_bytes: int
+
+    @classmethod
+    def of(cls, quota_bytes: int, disk_bytes: int) -> Shares:
+        """The shares for this quota on a file system of this size, which may be too small."""
+        unit = min(max(quota_bytes, VOLUME_BYTES_MIN // 4), disk_bytes // VOLUME_PER_QUOTA)
+        step = checkpoint_bytes(quota_bytes)
+        return cls(
+            log_growth_bytes=min(unit // 8, 64 * MIB),
+            log_bytes=max(min(3 * unit // 8 + 14 * MIB, 256 * MIB), 8 * step),
+            evidence_bytes=min(unit // 8, 256 * MIB),
+            view_bytes=2 * unit,
+            reserve_bytes=max(min(unit // 4, 256 * MIB), 4 * step),
+            spare_bytes=min(unit // 16, 64 * MIB),
+        )
+
+    def is_low(self, room_bytes: int, unused_bytes: int, *, was_low: bool) -> bool:
+        """True if the member should take no more data.
+
+        `room_bytes` is the free space plus the log's size. `unused_bytes` are free pages in the
+        state's file, which only the state can use. Ending a shortage takes a little more room, so
+        that the answer does not change with every write.
+        """
+        room_bytes -= self.reserve_bytes // 4 if was_low else 0
+        has_room = room_bytes + unused_bytes >= self.log_bytes + self.reserve_bytes
+        return not has_room or room_bytes < self.log_bytes * 3 // 4
+
+
+class DiskReport(Struct, frozen=True, array_like=True, tag="disk_report"):
+    """What a member says about its disk. It replaces a report with a lower `sequence`.
+
+    - `is_low`: it should take no more data.
+    - `wants_turn`: it waits for its turn to defragment, or is using it.
+    - `defragmented`: the number of the last DefragmentRequest that it has dealt with.
+    - `file_bytes`: the size of its state's file.
+    """
+
+    sequence: Count
+    is_low: bool = False
+    wants_turn: bool = False
+    defragmented: Count = 0
+    file_bytes: Count = 0
+
+
+class DiskReported(Struct, frozen=True, array_like=True, tag="disk_reported"):
+    """The report was counted."""

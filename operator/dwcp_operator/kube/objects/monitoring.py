@@ -32,6 +32,8 @@ _PANELS: Final = (
     ("View", "max by (pod) (dwcp_view{%s})", "short"),
     ("Log index: final", "max by (pod) (dwcp_final_index{%s})", "short"),
     ("Log index: executed", "max by (pod) (dwcp_applied_index{%s})", "short"),
+    ("Disk: used", "max by (pod) (dwcp_disk_used_bytes{%s})", "bytes"),
+    ("Disk: free", "min by (pod) (dwcp_disk_free_bytes{%s})", "bytes"),
     ("Store: data", "max(dwcp_store_data_bytes{%s})", "bytes"),
     ("Store: data and history", "max(dwcp_store_size_bytes{%s})", "bytes"),
     ("Requests waiting", "max by (pod) (dwcp_pending_requests{%s})", "short"),
@@ -192,6 +194,14 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
         "0m",
         "critical",
         f"{where} refuses writes because its store is full.",
+    )
+    used, free = (f"dwcp_disk_{what}_bytes{{{labels}}}" for what in ("used", "free"))
+    yield _alert(
+        "DWCPDiskLow",
+        f"max by (pod) (dwcp_disk_low{{{labels}}}) > 0 or max by (pod) ({used} / {free}) > 4",
+        "1m",
+        "warning",
+        f"{where}: {{{{ $labels.pod }}}} is running out of disk space.",
     )
 
 

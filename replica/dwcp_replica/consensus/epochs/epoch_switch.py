@@ -140,17 +140,24 @@ def retry(core: Core) -> None:
 # --- requests and orders -------------------------------------------------------------------------
 
 
-def request(core: Core, protocol: str) -> None:
+def request(core: Core, protocol: str, *, frees_evidence: bool = False) -> None:
     """Ask to end the epoch and to continue with `protocol`. The caller checks the cool-down.
 
     A mute replica may do this too, because the request says nothing about a log.
     """
     assert protocol in triggers.PROTOCOLS, f"no driver for {protocol}"
-    unsigned = SwitchRequest(core.record.epoch, protocol, core.me, bytes(64))  # type: ignore[arg-type]
+    unsigned = SwitchRequest(core.record.epoch, protocol, core.me, bytes(64), frees_evidence)  # type: ignore[arg-type]
     sig = core.signer.sign(unsigned.signing_bytes(core.membership.scope))
-    mine = SwitchRequest(core.record.epoch, unsigned.protocol, core.me, sig)
+    mine = SwitchRequest(core.record.epoch, unsigned.protocol, core.me, sig, frees_evidence)
     core.ending.add_request(mine)
     core.out.broadcast(mine)
+
+
+def refresh(core: Core, epoch: int) -> None:
+    """Ask for a new epoch with the same protocol and members, so that evidence can be deleted."""
+    is_needed = epoch == core.record.epoch and core.me not in core.ending.requests
+    if is_needed and core.mute is None and core.phase.halted is None:
+        request(core, core.record.protocol, frees_evidence=True)
 
 
 def on_request(core: Core, sender: int, message: SwitchRequest) -> None:

@@ -443,6 +443,9 @@ class EpochManager:
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.phase.sealed:
             return
+        # Each member measures its own archive. One alone must not get the evidence deleted.
+        if request.frees_evidence:
+            return
         # Nobody can check that the sender is really mute. Each refresh therefore counts as a
         # failure and doubles the wait, or one liar could end epoch after epoch.
         if not core.phase.waiting and self.refresh_cooldown.allows(core.now_ms):

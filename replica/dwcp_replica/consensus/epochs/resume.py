@@ -115,21 +115,24 @@ def is_old_checkpoint(core: Core, certificate: Certificate) -> bool:
     return certificate.kind == "checkpoint" and certificate.header.epoch < core.record.epoch
 
 
-def durable(core: Core, past: PastEpochs) -> list[Record]:
-    """All records that a restart needs. They replace all earlier records."""
+def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
+    """All records that a restart from the state at `saved` needs. They replace all earlier ones."""
     records: list[Record] = []
     if core.record.epoch > 0:
-        base = past.history.base
+        floor = min(saved, past.final)
+        base = past.history.point(past.history.reach_back(floor, core.checkpoints.interval_bytes))
         stamp_ms = past.history.stamp_at(base.index)
         body = past.history.body_at(base.index) or b""
         records.append(BaseRecord(base.index, base.hash, base.term, stamp_ms, None, body))
         records += [EpochBegun(certified) for certified in past.chain.certified]
         records += [
-            CertificateRecord(past.checkpoints[index]) for index in sorted(past.checkpoints)
+            CertificateRecord(past.checkpoints[index])
+            for index in sorted(past.checkpoints)
+            if index >= base.index
         ]
         records += [EntryRecord(logged.entry) for logged in past.history.after(base.index)]
     if not core.phase.waiting:
-        records += collection.durable(core)
+        records += collection.durable(core, saved)
     ending, slot_state = core.ending, core.ending.slot
     # A new log file must repeat every promise. Without the SEAL, a restarted member would vote in
     # the epoch again. Without the slot's records, it could accept a second value in a view, or hide

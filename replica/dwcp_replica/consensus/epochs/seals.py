@@ -10,7 +10,9 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.envelope import decode_batch
 from dwcp.wire.epochs import Panics, Seal, SwitchProof, Trigger
+from dwcp.wire.members.switch import RequestedSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EpochSealed, SealedRecord
 from dwcp_replica.consensus.log.certificates import Membership
@@ -79,7 +81,9 @@ def kind_of(trigger: Trigger) -> str:
         case Panics():
             return "panic"
         case SwitchProof():
-            return "switch"
+            switch = decode_batch(trigger.entry.body).switch
+            requests = switch.requests if isinstance(switch, RequestedSwitch) else ()
+            return "evidence" if requests and all(r.frees_evidence for r in requests) else "switch"
     return "equivocation"
 
 

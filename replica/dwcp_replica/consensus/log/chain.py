@@ -6,6 +6,7 @@ a vote for all earlier entries, too, and there are no gaps.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -62,6 +63,8 @@ class Log:
         self._base_stamp_ms = stamp_ms
         self._base_body: bytes | None = None
         self._entries: list[LogEntry] = []
+        self._totals = [0]
+        """A running total of the bodies' sizes: at the base, and after each entry."""
         self.switches: list[int] = []
         """The indexes of the entries that contain a SWITCH."""
         self._find_end()
@@ -142,6 +145,7 @@ class Log:
             later = (header.epoch, header.term) >= (below.epoch, below.term)
             assert later, f"term went back at {header.index}"
         self._entries.append(logged)
+        self._totals.append(self._totals[-1] + len(logged.entry.body))
         if logged.switch is not None:
             self.switches.append(header.index)
         self._find_end()
@@ -151,7 +155,7 @@ class Log:
         assert last >= self.base.index, f"truncate to {last} below base {self.base.index}"
         offset = last - self.base.index
         dropped = self._entries[offset:]
-        del self._entries[offset:]
+        del self._entries[offset:], self._totals[offset + 1 :]
         self.switches = [index for index in self.switches if index <= last]
         self._find_end()
         return dropped
@@ -161,7 +165,7 @@ class Log:
         base, stamp_ms, body = self.point(index), self.stamp_at(index), self.body_at(index)
         offset = index - self.base.index
         dropped = self._entries[:offset]
-        del self._entries[:offset]
+        del self._entries[:offset], self._totals[:offset]
         self.switches = [switch for switch in self.switches if switch > index]
         self.base, self._base_stamp_ms, self._base_body = base, stamp_ms, body
         return dropped
@@ -169,9 +173,20 @@ class Log:
     def restart(self, base: Point, stamp_ms: int, body: bytes | None) -> list[LogEntry]:
         """Continue from a base that this log doesn't contain. Returns all old entries."""
         dropped, self._entries, self.switches = self._entries, [], []
+        self._totals = [0]
         self.base, self._base_stamp_ms, self._base_body = base, stamp_ms, body
         self._find_end()
         return dropped
+
+    def bytes_after(self, above: int) -> int:
+        """The size of the bodies above an index."""
+        offset = min(max(0, above - self.base.index), len(self._entries))
+        return self._totals[-1] - self._totals[offset]
+
+    def reach_back(self, index: int, size_bytes: int) -> int:
+        """The lowest base from which the bodies up to `index` have at most this size."""
+        offset = min(max(0, index - self.base.index), len(self._entries))
+        return self.base.index + bisect_left(self._totals, self._totals[offset] - size_bytes)
 
     def body_at(self, index: int) -> bytes | None:
         """The body of an entry, or of the base if it is known."""

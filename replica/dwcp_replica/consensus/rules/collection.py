@@ -54,23 +54,21 @@ def collect(core: Core) -> None:
     )
     if not core.checkpoints.begin_collection(core.log.base.index, floor):
         return  # nothing has changed since the last call
-    lowest = max(core.log.base.index, floor - core.checkpoints.interval)
-    index, room = floor, KEPT_BYTES_MAX
-    while index > lowest and room > 0:
-        logged = core.log.at(index)
-        assert logged is not None, "what is above the base is held"
-        room -= len(logged.entry.body)
-        index -= 1
-    if index - core.log.base.index < core.checkpoints.interval:
+    base, interval = core.log.base.index, core.checkpoints.interval
+    by_size = core.log.reach_back(floor, KEPT_BYTES_MAX)
+    index = max(by_size, floor - interval)
+    if index - base < interval and by_size == base:
         return
     core.log.cut(index)
     core.checkpoints.forget_below(index)
     core.elections.forget_before(core.log.base, core.view.election)
 
 
-def durable(core: Core) -> list[Record]:
-    """All records that a restart needs. They replace all earlier records."""
-    base = core.log.base
+def durable(core: Core, saved: int = 0) -> list[Record]:
+    """All records that a restart from the state at `saved` needs. They replace all earlier ones."""
+    # Large entries below the saved state are not worth the room for a second copy.
+    floor = min(saved, core.checkpoints.low)
+    base = core.log.point(core.log.reach_back(floor, core.checkpoints.interval_bytes))
     records: list[Record] = [
         BaseRecord(
             base.index,
@@ -91,6 +89,7 @@ def durable(core: Core) -> list[Record]:
     records += [
         CertificateRecord(core.checkpoints.by_index[index])
         for index in sorted(core.checkpoints.by_index)
+        if index >= base.index
     ]
     if core.certificates.latest_final is not None:
         records.append(CertificateRecord(core.certificates.latest_final))

@@ -21,7 +21,13 @@ from dwcp.wire.members.peer import Entry, Header
 from dwcp.wire.members.switch import Switch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
-from dwcp_replica.consensus.log.limits import BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX, BODY_BYTES_MAX
+from dwcp_replica.consensus.log.limits import (
+    ACCEPTED_INTERVALS,
+    BATCH_BYTES_MAX,
+    BATCH_ENVELOPES_MAX,
+    BODY_BYTES_MAX,
+    PROPOSED_INTERVALS,
+)
 from dwcp_replica.consensus.log.request_pool import MEMBER_REQUEST_BYTES_MAX
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
@@ -42,7 +48,7 @@ def next_batch(core: Core) -> Batch | None:
 
     Nothing is proposed after a SWITCH, because it ends the epoch.
     """
-    if core.log.switches:
+    if core.log.switches or not core.has_room(PROPOSED_INTERVALS):
         return None
     if core.ending.switch_wanted is not None:
         return _switch_batch(core)
@@ -100,6 +106,9 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
     # (epochs.md, Chain).
     if entry.header.prev != core.log.tip.hash or entry.header.term < core.log.tip.term:
         return "prev"
+    # A lying leader could otherwise fill the disk with large entries that never become final.
+    if not core.has_room(ACCEPTED_INTERVALS):
+        return "watermark"
     # A larger entry might not fit into the messages that pass it on in a catch-up or view change.
     if len(entry.body) > BODY_BYTES_MAX:
         return "body-size"

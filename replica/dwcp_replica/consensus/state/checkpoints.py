@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dwcp.wire.members.peer import Certificate, CheckpointVote, Header
+from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.certificates import Vote, VoteSet
 from dwcp_replica.consensus.log.chain import Point
@@ -22,7 +23,9 @@ class Checkpoints:
 
     def __init__(self, record: EpochRecord) -> None:
         self.interval = record.parameters.checkpoint_interval
-        """The number of entries between two checkpoints."""
+        """The number of entries between two checkpoints, at most."""
+        self.interval_bytes = checkpoint_bytes(record.parameters.quota_bytes)
+        """Entries of this total size contain a checkpoint (store/checkpoint_store.py)."""
         self.window = window(record)
         """The number of entries between the water marks."""
         self.low = record.start_index

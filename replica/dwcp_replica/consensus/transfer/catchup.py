@@ -139,11 +139,9 @@ def final_entries_from(core: Core, start: int) -> tuple[list[Entry], int]:
 
 def certificate_from(core: Core, index: int) -> Certificate | None:
     """The first stable checkpoint that covers `index`, or else the latest final certificate."""
-    interval = core.checkpoints.interval
-    first = index if index % interval == 0 else index + interval - index % interval
-    for at in range(first, core.checkpoints.low + 1, interval):
-        if at in core.checkpoints.by_index:
-            return core.checkpoints.by_index[at]
+    by_index = core.checkpoints.by_index
+    if index <= core.checkpoints.low and (later := [at for at in by_index if at >= index]):
+        return by_index[min(later)]
     final = core.certificates.latest_final
     return final if final is not None and final.header.index >= index else None
 

@@ -1,9 +1,10 @@
 """Checkpoints: replicas agree on the state, and not only on the log.
 
-After every `checkpoint_interval` entries, each replica signs the digest of its state. A quorum of
-equal digests is a stable checkpoint. It moves the water marks, and replaces all earlier entries
-when chains are compared (Castro and Liskov 1999, section 4.3, and epochs.md). Stable checkpoints
-never go back. collection.py deletes what is no longer needed.
+After every `checkpoint_interval` entries, or earlier (store/checkpoint_store.py), each replica
+signs the digest of its state. A quorum of equal digests is a stable checkpoint. It moves the water
+marks, and replaces all earlier entries when chains are compared (Castro and Liskov 1999, section
+4.3, and epochs.md). Stable checkpoints never go back. collection.py deletes what is no longer
+needed.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> N
         return  # these entries belong to the state that is being replaced
     core.emit_final()
     collection.collect(core)
-    if index % core.checkpoints.interval:
-        return
-    assert state is not None, f"a checkpoint is due at {index}: its state digest is needed"
-    vote(core, index, state)
+    if state is None:
+        assert index % core.checkpoints.interval, f"a checkpoint is due at {index}"
+    else:
+        vote(core, index, state)
 
 
 def vote(core: Core, index: int, state: bytes) -> None:
@@ -64,7 +65,7 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
     # Votes are kept until their checkpoint is stable. Without a bound on the index, a liar could
     # fill the memory with votes for checkpoints that never come (Castro and Liskov 1999,
     # section 4.3).
-    if header.index % core.checkpoints.interval or header.index > votes_upto(core):
+    if header.index > votes_upto(core):
         return core.out.refuse(sender, message, "watermark")
     # Members delete their logs and copy states on the strength of these votes, so nobody may vote
     # in another member's name.

@@ -1,13 +1,11 @@
-"""Keeps the log short, by saving a snapshot of the state and starting a new log file.
+"""Keeps the log short, by starting a new log file and deleting the older ones.
 
     enough log --> a new segment starts, with records that summarize all earlier ones
-               --> a snapshot of the committed state, at the start of these records or later
+               --> the committed state is synced
                --> the segments before are removed, their headers archived
 
 When the new segment starts, the committed state is the newest stable one, and the segment's records
-reach back to it. The snapshot is copied later, so it is at least that new. A crash in between
-leaves the older snapshot with the longer log, or both snapshots. The size threshold grows with the
-state, so copying costs a constant share of all writes.
+reach back to it. A crash in between leaves the longer log.
 """
 
 from __future__ import annotations
@@ -15,51 +13,70 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from concurrent.futures import Executor, ThreadPoolExecutor
-from pathlib import Path
+from concurrent.futures import Executor
 from typing import Final
 
+from dwcp.wire.members.volume import Shares
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable import DiskFull, Wal
+from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.state_files import StateDirectory
-from dwcp_replica.node.config import LOG_BYTES_MIN
 from dwcp_replica.store import Store
 
 ENTRIES_MAX: Final = 4096
 """A start reads every entry of the log, so many small entries also make a compaction due."""
 SPREAD_MAX: Final = 1.25
-"""All logs grow at the same rate. Up to 25% of jitter keeps members from copying at once."""
+"""All logs grow at the same rate. Up to 25% of jitter keeps members from compacting at once."""
+HELD_BYTES_MAX: Final = 128 * 1024 * 1024
+SOON_BYTES_MIN: Final = 1024 * 1024
 
 _log = logging.getLogger(__name__)
 
 
 class LogCompactor:
-    """Decides when to compact the log, and does so in the background."""
+    """Decides when to compact the log, and does so in the background.
+
+    `log_bytes` is the growth that makes a compaction due, or None to derive it from the quota.
+    """
 
     def __init__(
         self,
         wal: Wal | None,
         state: StateDirectory,
-        archive: Path,
-        log_bytes: int = LOG_BYTES_MIN,
+        archive: Archive,
+        log_bytes: int | None = None,
         retention_bytes: int = 0,
     ) -> None:
+        self.archive = archive
+        self.snapshot_index = 0
+        """The index of the state at the last compaction; 0 before the first of this process."""
         self._wal = wal
         self._state = state
-        self._archive = archive
         self._log_bytes = log_bytes
+        self._enough_bytes = log_bytes or SOON_BYTES_MIN
         self._retention_bytes = retention_bytes
+        self._is_low = self._is_wanted = False
         self._kept_bytes = 0
-        self._tried_index = state.snapshot_index
+        self._tried_index: int | None = None
         self._spread = random.uniform(1.0, SPREAD_MAX)  # noqa: S311 no secret
         self._pending: tuple[int, int] | None = None
         self._asked = asyncio.Event()
-        self._copies = ThreadPoolExecutor(1, "dwcp-snapshot")
 
     def clear_damage(self) -> None:
         """Clear the log's damage marker, because the replica may sign again."""
         if self._wal is not None:
             self._wal.clear_damage()
+
+    def set_limits(self, shares: Shares, *, is_low: bool) -> None:
+        """Follow the volume's budget. While space is low, the log is cut more often."""
+        enough_bytes = self._log_bytes or shares.log_growth_bytes
+        self._enough_bytes = enough_bytes // 4 if is_low else enough_bytes
+        self._is_low = is_low
+        self.archive.limit_bytes = 2 * shares.evidence_bytes
+
+    def compact_soon(self) -> None:
+        """Compact at the next opportunity, unless it would free next to nothing."""
+        self._is_wanted = self.log_bytes >= SOON_BYTES_MIN
 
     @property
     def log_bytes(self) -> int:
@@ -67,33 +84,40 @@ class LogCompactor:
         return 0 if self._wal is None else self._wal.total_bytes
 
     @property
-    def snapshot_index(self) -> int:
-        """The log index of the newest snapshot; 0 before the first."""
-        return self._state.snapshot_index
+    def state_failure(self) -> str | None:
+        """Why the state could not be saved; None if it could."""
+        return self._state.records.failure
+
+    @property
+    def is_state_stuck(self) -> bool:
+        """True if the state cannot be saved, and no more changes may wait in memory."""
+        return self.state_failure is not None and self._state.records.held_bytes > HELD_BYTES_MAX
 
     @property
     def is_busy(self) -> bool:
-        """True while a snapshot is made and old segments are removed.
+        """True until the old segments are removed.
 
         The disk's thread then works on the log, so nothing else may write to it.
         """
         return self._pending is not None
 
     def is_due(self, store: Store) -> bool:
-        """True if the log is large enough, no snapshot is running, and the state is complete."""
-        if self._wal is None or self._pending is not None:
+        """True if the log is large enough, no compaction is running, and the state is complete."""
+        if self._wal is None or self._pending is not None or self._state.is_copying:
             return False
+        if self._tried_index is None:
+            self._tried_index = store.applied_index
         is_long = store.applied_index - self._tried_index >= ENTRIES_MAX * self._spread
-        enough = max(1 if is_long else self._log_bytes, self._state.snapshot_bytes) * self._spread
-        return self._wal.total_bytes - self._kept_bytes >= enough and store.target is None
+        is_large = self._wal.total_bytes - self._kept_bytes >= self._enough_bytes * self._spread
+        return (is_long or is_large or self._is_wanted) and store.target is None
 
     async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
-        """Start a new segment with these records. `run` then makes the snapshot.
+        """Start a new segment with these records. `run` then removes the older ones.
 
         The committed state is at `saved` or later. A full disk postpones the compaction.
         """
         assert self._wal is not None, "only a log that is written starts over"
-        self._tried_index = saved
+        self._tried_index, self._is_wanted = saved, False
         loop = asyncio.get_running_loop()
         try:
             segment = await loop.run_in_executor(disk, self._wal.start_over, records)
@@ -104,37 +128,34 @@ class LogCompactor:
             self._asked.set()
 
     async def run(self, disk: Executor) -> None:
-        """Make snapshots as they are asked for, until cancelled."""
-        try:
-            while True:
-                await self._asked.wait()
-                self._asked.clear()
-                assert self._pending is not None, "asked for"
-                await self._save(*self._pending, disk)
-                self._pending = None
-        finally:
-            self._copies.shutdown()  # waits for a copy that is under way
+        """Remove old segments when asked to, until cancelled."""
+        while True:
+            await self._asked.wait()
+            self._asked.clear()
+            assert self._pending is not None, "asked for"
+            await self._remove(*self._pending, disk)
+            self._pending = None
 
-    async def _save(self, segment: int, saved: int, disk: Executor) -> None:
-        assert self._wal is not None, "it has started over"
-        loop = asyncio.get_running_loop()
+    async def _remove(self, segment: int, saved: int, disk: Executor) -> None:
+        wal = self._wal
+        assert wal is not None, "it has started over"
+        # After a crash of the machine, only the old segments could rebuild an unsynced state.
+        await asyncio.to_thread(self._state.sync)
+        before = wal.total_bytes
+        retention_bytes = 0 if self._is_low else self._retention_bytes
         try:
-            # The snapshot comes first. After a crash of the machine, only the old segments could
-            # rebuild the state without it.
-            await loop.run_in_executor(self._copies, self._state.snapshot, saved)
-            before = self._wal.total_bytes
-            await loop.run_in_executor(
-                disk, self._wal.remove_before, segment, self._archive, self._retention_bytes
+            # Reading the segments takes long, so it must not delay the writes of the disk's thread.
+            await asyncio.to_thread(self.archive.add, wal.segments_before(segment), wal.binding)
+            await asyncio.get_running_loop().run_in_executor(
+                disk, wal.remove_before, segment, self.archive.path, retention_bytes
             )
         except DiskFull as error:
             self._postpone(error)
             return
-        self._kept_bytes = self._wal.total_bytes
-        extra = {"index": saved, "removed_bytes": before - self._wal.total_bytes}
-        _log.info("log-cut", extra=extra)
+        self.snapshot_index, self._kept_bytes = saved, wal.total_bytes
+        _log.info("log-cut", extra={"index": saved, "removed_bytes": before - wal.total_bytes})
 
     def _postpone(self, error: DiskFull) -> None:
         """Retry after the log has grown by the same amount."""
-        assert self._wal is not None, "a log that is written"
-        self._kept_bytes = self._wal.total_bytes
-        _log.warning("snapshot-put-off", extra={"detail": str(error)})
+        self._kept_bytes = self.log_bytes
+        _log.warning("log-cut-put-off", extra={"detail": str(error)})

@@ -160,6 +160,7 @@ class Engine:
     ) -> None:
         self.inbox = Inbox()
         self.disk_full = False
+        self.on_disk_full: Callable[[], None] = lambda: None
         self.disk_ms = 0.0
         """The total time of all writes to the log."""
         self._core = core
@@ -334,8 +335,12 @@ class Engine:
                 else:
                     self._filled.set()
             self._wake_waiters()
-            if len(self._filling.persist) >= GROUP_RECORDS_MAX:
-                await self.until(lambda: len(self._filling.persist) < GROUP_RECORDS_MAX)
+            if self._must_wait():
+                await self.until(lambda: not self._must_wait())
+
+    def _must_wait(self) -> bool:
+        """True if the effects of further steps would only pile up in memory."""
+        return self.disk_full or len(self._filling.persist) >= GROUP_RECORDS_MAX
 
     def _set_timer(self) -> None:
         """Schedule the engine's next tick. A timer that fires too early is set again."""
@@ -385,7 +390,7 @@ class Engine:
         while True:
             await self._filled.wait()
             self._filled.clear()
-            while self._filling and not self._releasing:
+            while not self._releasing and (self._filling or self._compactor.is_due(self._store)):
                 await self._release_group()
                 self._wake_waiters()
 
@@ -393,7 +398,8 @@ class Engine:
         """Carry out the current group's effects, and start a new group."""
         group, self._filling = self._filling, Ready()
         # the core's state now matches the end of this group exactly
-        replacement = self._core.durable() if self._compactor.is_due(self._store) else None
+        is_due = self._compactor.is_due(self._store)
+        replacement = self._core.durable(self._checkpoints.saved) if is_due else None
         self._releasing, self._releasing_since_s = True, time.monotonic()
         await self._release(group, replacement)
         self._releasing = False
@@ -466,6 +472,8 @@ class Engine:
             self._has_changed = True
             self._effects.advanced()
         self._save_state(group.events)
+        if self._compactor.is_state_stuck:
+            await self._retry_if_disk_full(partial(_call, self._save_now))
         if group.events:
             self._has_changed = True
             self._effects.publish(group.events)
@@ -480,6 +488,23 @@ class Engine:
             self._checkpoints.continue_saving()
         if self._checkpoints.saved != before:
             self.inbox.put(Saved(self._checkpoints.saved))
+
+    def resume(self) -> None:
+        """Do what waited for the disk: save the state, and compact the log."""
+        before = self._checkpoints.saved
+        self._checkpoints.resume_saving()
+        if self._checkpoints.saved != before:
+            self.inbox.put(Saved(self._checkpoints.saved))
+        if self._compactor.is_due(self._store):
+            self._filled.set()
+
+    def _save_now(self) -> None:
+        """Save the changes that wait in memory. Raises DiskFull."""
+        if self._store.target is not None:
+            self._checkpoints.save()
+        self.resume()
+        if self._compactor.is_state_stuck:
+            raise DiskFull(self._compactor.state_failure)
 
     def _send_early(self, group: Ready) -> None:
         """Release the effects that depend only on earlier groups, which are already durable."""
@@ -497,6 +522,7 @@ class Engine:
                 if not self.disk_full:
                     _log.error("disk-full", extra={"detail": str(error)})
                 self.disk_full = True
+                self.on_disk_full()
                 await asyncio.sleep(DISK_FULL_RETRY_S)
             else:
                 if self.disk_full:
@@ -567,13 +593,10 @@ class Engine:
             self._flush_outcomes(outcomes)
             if self._next is not None:
                 self._begin_next()
-            if index % self._store.record.parameters.checkpoint_interval == 0:
-                state = self._checkpoints.checkpoint()
+            state = self._checkpoints.executed(len(entry.body))
+            if state is not None or entry is entries[-1]:
                 has_garbage = self._store.has_garbage
                 self.inbox.put(Applied(index, state, self._checkpoints.saved, has_garbage))
-            elif entry is entries[-1]:
-                has_garbage = self._store.has_garbage
-                self.inbox.put(Applied(index, None, self._checkpoints.saved, has_garbage))
             if time.monotonic() - since_s > EXECUTE_S_MAX:
                 await asyncio.sleep(0)
                 since_s = time.monotonic()

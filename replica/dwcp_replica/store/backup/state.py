@@ -448,6 +448,7 @@ class Importer:
         keys.frontiers.restart(self._restart_documents())
         store.enter(record)  # the newest clients, even if their epoch has no entry yet
         keys.access.keep_by_name()
+        keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
         store.digest()  # this also writes everything to the records that was still in memory
         # No client can use the old sessions: its requests were signed for the old cluster.

@@ -22,6 +22,7 @@ class KeyHead(Struct, array_like=True):
     - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
       raised.
     - `leases_granted` counts the ids that the store has chosen for leases.
+    - `disks_low` raises NOSPACE too (disks.py). `defragments` counts the DefragmentRequests.
     - `renewals` counts the grants and renewals of leases.
     """
 
@@ -39,6 +40,8 @@ class KeyHead(Struct, array_like=True):
     leases: int = 0
     leases_granted: int = 0
     renewals: int = 0
+    disks_low: bool = False
+    defragments: int = 0
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -90,16 +93,24 @@ class KeyHead(Struct, array_like=True):
     @property
     def alarms(self) -> tuple[str, ...]:
         """All active alarms, sorted."""
-        return tuple(sorted({*self.raised, *(("NOSPACE",) if self.full else ())}))
+        return tuple(sorted({*self.raised, *(("NOSPACE",) if self.full or self.disks_low else ())}))
 
     @property
     def refuses_writes(self) -> bool:
         """True if NOSPACE is raised, no matter by whom."""
-        return self.full or "NOSPACE" in self.raised
+        return self.full or self.disks_low or "NOSPACE" in self.raised
 
     def set_full(self, *, full: bool) -> None:
         """Raise or clear the store's own NOSPACE alarm."""
         self.full = full
+
+    def set_disks_low(self, *, is_low: bool) -> None:
+        """Raise or clear NOSPACE because of the members' disks."""
+        self.disks_low = is_low
+
+    def ask_to_defragment(self) -> None:
+        """Count a DefragmentRequest."""
+        self.defragments += 1
 
     def raise_alarm(self, alarm: str) -> None:
         """Raise an alarm for an administrator. Only `clear_alarm` ends it."""

@@ -52,6 +52,7 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.compaction import Compactor
+from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
@@ -120,6 +121,7 @@ class KeyStore:
         self._accounts = AccountTable(self._records)
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
+        self.disks = DiskTable(self._records)
         self._saved = data
         self._documents: list[DocumentRequest] = []
         self._marks: list[tuple[KeyHead, int]] = []
@@ -312,6 +314,7 @@ class KeyStore:
             case AlarmRequest():
                 return self._alarm(operation)
             case DefragmentRequest():
+                self.keys.head.ask_to_defragment()
                 return DefragmentResponse()
             case (
                 AccessSetRequest()
@@ -396,13 +399,15 @@ class KeyStore:
                 assert_never(operation)
 
     def _status(self) -> StatusResponse:
-        head = self.keys.head
+        head, disks = self.keys.head, self.disks.state
         return StatusResponse(
             db_size=self.quota.size_bytes,
             quota_bytes=self.quota.quota_bytes,
             compact_revision=max(0, head.compacted),
             leases=head.leases,
             alarms=self.quota.alarms,
+            file_bytes=disks.file_bytes,
+            is_defragmenting=disks.defragmented < head.defragments,
         )
 
     def _alarm(self, request: AlarmRequest) -> AlarmResponse | Failure:

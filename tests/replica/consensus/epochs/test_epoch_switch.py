@@ -12,7 +12,7 @@ from dwcp.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, Switch
 from dwcp.wire.members.peer import Fork, PeerMessage, PrePrepare
 from dwcp.wire.members.switch import AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import MessageRefused, Received, SealedRecord
+from dwcp_replica.consensus.effects import MessageRefused, Received, Refresh, SealedRecord
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.messages import equivocation, signed_again
 
@@ -508,3 +508,18 @@ def test_a_forged_message_of_a_switch_is_refused_and_changes_nothing(case: str) 
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)]
     assert not ready.persist
     assert not fresh.replicas[target].status().sealed
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_only_f_plus_one_full_archives_end_an_epoch(protocol: Protocol) -> None:
+    talk = Conversation(protocol=protocol)
+    talk._act(2, Refresh(0))
+    talk.wait(1000)
+    assert epochs(talk) == [0, 0, 0, 0]
+    talk._act(3, Refresh(0))
+    talk.wait(1000)
+    for member in SAME:
+        talk._act(member, Refresh(0))  # late: the evidence of epoch 1 is still small
+    makes_progress(talk, "after")
+    assert epochs(talk) == [1, 1, 1, 1]
+    assert talk.replicas[0].record.protocol == protocol

@@ -88,4 +88,4 @@ def test_plain_puts_take_the_fast_path(tmp_path: Path) -> None:
     assert records.commit()
     assert in_runs(keys, [*puts, PutRequest(b"x", lease=3), *puts])[1] == 200
     assert isinstance(keys.execute(PutRequest(b"x", lease=3), ANSWER_BYTES)[0], Failure)
-    records.close(sync=False)
+    records.close()

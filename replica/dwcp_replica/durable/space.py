@@ -1,0 +1,60 @@
+"""Measures a member's volume, and sets some of it aside in a spare file.
+
+Other files can fill the disk at any moment. The member then deletes the spare file, which gives it
+room to tell the others, and to write deletes and compactions to its log.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+SPARE: Final = "spare"
+_BLOCK_BYTES: Final = 512
+
+
+@dataclass(frozen=True, slots=True)
+class Space:
+    """A file system's size and free space, and the size of the spare file, in bytes."""
+
+    total_bytes: int
+    free_bytes: int
+    spare_bytes: int
+
+
+def measure(directory: Path) -> Space:
+    """Measure the file system of a data directory. Raises OSError."""
+    usage = shutil.disk_usage(directory)
+    return Space(usage.total, usage.free, _allocated_bytes(directory / SPARE))
+
+
+def used_bytes(directory: Path) -> int:
+    """The space that a data directory's files take, without the spare file."""
+    paths = (Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
+    return sum(_allocated_bytes(path) for path in paths if path.name != SPARE)
+
+
+def set_aside(directory: Path, size_bytes: int) -> None:
+    """Create the spare file, if there is room."""
+    try:
+        with (directory / SPARE).open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, size_bytes)
+    except OSError:
+        release(directory)
+
+
+def release(directory: Path) -> None:
+    """Delete the spare file."""
+    with suppress(OSError):
+        (directory / SPARE).unlink()
+
+
+def _allocated_bytes(path: Path) -> int:
+    try:
+        return path.stat().st_blocks * _BLOCK_BYTES
+    except FileNotFoundError:
+        return 0

@@ -1,0 +1,114 @@
+"""What the members have reported about their disks, and what follows from it.
+
+*Low space.* The store raises NOSPACE when so many members are low on space that the others are no
+quorum. So f liars cannot stop writes, and one full disk does not either.
+
+*Turns.* Members defragment one at a time, in the order in which they asked. A turn ends when its
+member says so, or when its time is over. A liar can therefore delay each other member by one turn.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dwcp.wire.codes import Code
+from dwcp.wire.members.volume import MIB, DiskReport, DiskReported
+from dwcp.wire.operations import Failure
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.store.kv.head import KeyHead
+from dwcp_replica.store.layout import DISKS, encode
+from dwcp_replica.store.records import Records
+
+TURN_MS_MIN: Final = 30_000
+COPIED_BYTES_PER_MS: Final = 20_000
+"""A turn is long enough to copy the whole quota at this rate."""
+NO_REPORT: Final = DiskReport(0)
+_STALE: Final = Failure(Code.FAILED_PRECONDITION, "the member has sent a newer report of its disk")
+
+
+class Disks(Struct, frozen=True, array_like=True):
+    """The members' reports, by their keys.
+
+    - `queue`: the members that want to defragment. The first has had its turn since `turn_ms`.
+    - `file_bytes`: the size of the state's file, which f liars can neither raise nor lower.
+    - `defragmented`: the number of the last DefragmentRequest that a quorum has dealt with.
+    """
+
+    reports: tuple[tuple[bytes, DiskReport], ...] = ()
+    queue: tuple[bytes, ...] = ()
+    turn_ms: int = 0
+    file_bytes: int = 0
+    defragmented: int = 0
+
+    def report_of(self, member: bytes) -> DiskReport:
+        """A member's newest report."""
+        return dict(self.reports).get(member, NO_REPORT)
+
+    def is_low(self, record: EpochRecord) -> bool:
+        """True if the members of this record that have enough space are no quorum."""
+        healthy = sum(not self.report_of(member.identity).is_low for member in record.members)
+        return healthy < quorum(len(record.members), record.trust)
+
+
+class DiskTable:
+    """The record with the members' reports."""
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+
+    @property
+    def state(self) -> Disks:
+        """The current content."""
+        data = self._records.get(DISKS)
+        return Disks() if data is None else _decoder.decode(data)
+
+    def clear(self, head: KeyHead) -> None:
+        """Forget all reports, because a restored cluster has other disks."""
+        self._records.remove(DISKS)
+        head.set_disks_low(is_low=False)
+
+    def stale(self, member: bytes, report: DiskReport) -> Failure | None:
+        """Refuse a report that a leader orders again. Returns None if it is new."""
+        return None if report.sequence > self.state.report_of(member).sequence else _STALE
+
+    def take(
+        self, member: bytes, report: DiskReport, record: EpochRecord, now_ms: int, head: KeyHead
+    ) -> DiskReported | Failure:
+        """Count a member's report, and raise or clear NOSPACE."""
+        if (failure := self.stale(member, report)) is not None:
+            return failure
+        before, keys = self.state, [one.identity for one in record.members]
+        reports = {key: report if key == member else before.report_of(key) for key in keys}
+        queue = [key for key in before.queue if reports.get(key, NO_REPORT).wants_turn]
+        turn_ms = TURN_MS_MIN + record.parameters.quota_bytes // COPIED_BYTES_PER_MS
+        if now_ms - before.turn_ms > turn_ms:
+            queue = [key for key in queue if key != before.queue[0]]
+        is_same_turn = bool(queue) and queue[0] == before.queue[0]
+        if report.wants_turn and member not in queue:
+            queue.append(member)
+        needed = quorum(len(keys), record.trust)
+        after = Disks(
+            tuple(reports.items()),
+            tuple(queue),
+            before.turn_ms if is_same_turn else now_ms,
+            sorted(one.file_bytes for one in reports.values())[needed - 1],
+            sorted(one.defragmented for one in reports.values())[-needed],
+        )
+        self._records.set(DISKS, encode(after))
+        head.set_disks_low(is_low=after.is_low(record))
+        return DiskReported()
+
+
+def is_news(stored: DiskReport, now: DiskReport) -> bool:
+    """True if a member's disk has changed enough for a log entry."""
+    if abs(now.file_bytes - stored.file_bytes) > max(MIB, stored.file_bytes // 16):
+        return True
+    same = msgspec.structs.replace(now, sequence=stored.sequence, file_bytes=stored.file_bytes)
+    return same != stored
+
+
+_decoder = msgspec.msgpack.Decoder(Disks)

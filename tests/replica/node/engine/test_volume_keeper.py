@@ -1,0 +1,178 @@
+"""Real replicas keep their files within limits, and survive disks that really fill."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dwcp.wire import operations as wire
+from dwcp.wire.envelope import Reply
+from dwcp.wire.members.volume import MIB, Shares
+from dwcp.wire.records import Parameters
+from dwcp_replica.durable import space
+from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.node.engine import log_compactor, volume_keeper
+from dwcp_replica.node.running_replica import RunningReplica
+from support.replica.harness import Place, RawClient, Tasks
+from support.replica.wait import until
+
+pytestmark = pytest.mark.slow
+
+SMALL = Parameters(request_timeout_ms=20_000, quota_bytes=32 * MIB)
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(volume_keeper, "POLL_S", 0.1)
+    monkeypatch.setattr(volume_keeper, "SETTLE_S", 0.5)
+
+
+async def run(cluster: Tasks, client: RawClient, operation: wire.Operation) -> wire.Result:
+    (result,) = client.agreed(
+        await cluster.http.post_all(cluster.places, client.envelope(operation))
+    )
+    return result
+
+
+def members(cluster: Tasks) -> list[RunningReplica]:
+    return [one.running for one in cluster.running.values() if one.running is not None]
+
+
+async def delete_all(cluster: Tasks, client: RawClient) -> None:
+    assert isinstance(
+        await run(cluster, client, wire.DeleteRangeRequest(b"k", b"l")), wire.DeleteRangeResponse
+    )
+    compact = wire.CompactionRequest(members(cluster)[0].store.revision)
+    assert await run(cluster, client, compact) == wire.CompactionResponse()
+
+
+@pytest.mark.parametrize("is_asked", [True, False])
+async def test_space_goes_back_one_member_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_asked: bool
+) -> None:
+    monkeypatch.setattr(volume_keeper, "SETTLE_S", 1000.0 if is_asked else 0.5)
+    copying: list[int] = []
+    begin_copy = StateDirectory.begin_copy
+    async with Tasks(tmp_path) as cluster:
+
+        def counted(state: StateDirectory) -> None:
+            begin_copy(state)
+            copying.append(sum(one._state.is_copying for one in members(cluster)))
+
+        monkeypatch.setattr(StateDirectory, "begin_copy", counted)
+        client = await cluster.bootstrap(SMALL)
+        for number in range(24):
+            await run(cluster, client, wire.PutRequest(b"k%d" % number, os.urandom(500_000)))
+
+        def largest_bytes() -> int:
+            return max(space.used_bytes(place.data) for place in cluster.places)
+
+        assert 10 * MIB < largest_bytes() < 24 * MIB
+        await delete_all(cluster, client)
+        if is_asked:
+            await run(cluster, client, wire.DefragmentRequest())
+        await until(lambda: largest_bytes() < 3 * MIB, what="the space is back")
+        assert set(copying) == {1}
+        assert await cluster.http.metric(cluster.places[0], "dwcp_disk_used_bytes") < 3 * MIB
+        assert await run(cluster, client, wire.PutRequest(b"k", b"v")) == wire.PutResponse()
+
+
+async def test_the_members_end_an_epoch_whose_evidence_is_too_large(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    of = Shares.of
+
+    def small(quota_bytes: int, disk_bytes: int) -> Shares:
+        return dataclasses.replace(of(quota_bytes, disk_bytes), evidence_bytes=8000)
+
+    monkeypatch.setattr(Shares, "of", small)
+    monkeypatch.setattr(log_compactor, "ENTRIES_MAX", 20)
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap(
+            Parameters(checkpoint_interval=5, request_timeout_ms=20_000)
+        )
+        place = cluster.places[0]
+        for number in range(400):
+            assert isinstance(
+                await cluster.http.post(place, client.put(b"k", b"%d" % number)), Reply
+            )
+            if members(cluster)[0].record.epoch:
+                break
+        await until(lambda: not any(tmp_path.glob(f"*/archive/{0:016d}-*")), what="epoch 0 is gone")
+        status = await cluster.http.status(place)
+        assert (status["epoch"], status["epochReason"]) == (1, "evidence")
+
+
+@contextmanager
+def own_volumes(places: list[Place]) -> Iterator[None]:
+    """Give each of these members a file system of 64 MiB."""
+    with ExitStack() as stack:
+        for place in places:
+            command = ["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "none", str(place.data)]
+            if subprocess.run(command, check=False, capture_output=True).returncode:
+                pytest.skip("mounting a tmpfs needs root")
+            stack.callback(subprocess.run, ["umount", "-l", str(place.data)], check=True)
+        yield
+
+
+def fill(directory: Path) -> Path:
+    """Take all free space."""
+    filler = directory / "filler"
+    with suppress(OSError), filler.open("wb", buffering=0) as file:
+        while True:
+            file.write(bytes(MIB))
+    return filler
+
+
+async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path) -> None:
+    cluster = Tasks(tmp_path)
+    async with AsyncExitStack() as stack:
+        stack.enter_context(own_volumes(cluster.places[1:3]))
+        await stack.enter_async_context(cluster)
+        client = await cluster.bootstrap(
+            Parameters(request_timeout_ms=20_000, quota_bytes=128 * MIB)
+        )
+
+        async def alarms_are(*wanted: str) -> None:
+            def holds() -> bool:
+                return all(
+                    one.store.key_store.keys.head.alarms == wanted for one in members(cluster)
+                )
+
+            await until(holds, what=f"the alarms are {wanted}")
+
+        async def put(key: bytes, size_bytes: int) -> Any:
+            return await run(cluster, client, wire.PutRequest(key, bytes(size_bytes)))
+
+        # volumes that are smaller than the quota needs
+        for number in range(128):
+            if isinstance(result := await put(b"k%d" % number, 500_000), wire.Failure):
+                break
+        assert "database space exceeded" in result.message
+        assert not any(one.engine.disk_full for one in members(cluster))
+        assert (await run(cluster, client, wire.RangeRequest(b"k0"))) != wire.RangeResponse()
+        await delete_all(cluster, client)
+        await alarms_are()
+        # other files that take all space at once
+        first, second = (place.data for place in cluster.places[1:3])
+        await until(
+            lambda: (first / "spare").exists() and (second / "spare").exists(), what="spares"
+        )
+        fillers = [fill(first)]
+        await until(lambda: members(cluster)[1].volume.is_low, what="noticed")
+        assert await put(b"k", 100) == wire.PutResponse()
+        fillers.append(fill(second))
+        await alarms_are("NOSPACE")
+        assert isinstance(await put(b"k", 100), wire.Failure)
+        await delete_all(cluster, client)
+        for filler in fillers:
+            filler.unlink()
+        await alarms_are()
+        assert await put(b"k", 100) == wire.PutResponse()

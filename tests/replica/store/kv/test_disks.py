@@ -1,0 +1,134 @@
+"""Members report their disks through the log: low space, and turns to defragment."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from dwcp.wire import operations as wire
+from dwcp.wire.members.volume import (
+    MIB,
+    DiskReport,
+    DiskReported,
+    Shares,
+    checkpoint_bytes,
+    documents_file_bytes,
+    largest_quota_bytes,
+)
+from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
+from dwcp_replica.store.checkpoint_store import CheckpointStore
+from support.store.member_log import MemberLog, unsigned_envelope
+
+HOUR_MS = 3_600_000
+
+
+def report(log: MemberLog, member: int, **fields: Any) -> wire.Result:
+    key = log.genesis.members[member].identity
+    sent = DiskReport(**{"sequence": log.store.applied_index + 1, **fields})
+    ((result,),) = log.entry(unsigned_envelope(key, sent))
+    return result
+
+
+def status(log: MemberLog) -> wire.StatusResponse:
+    result = log.client(wire.StatusRequest())
+    assert isinstance(result, wire.StatusResponse)
+    return result
+
+
+def queue(log: MemberLog) -> list[int | None]:
+    return [log.genesis.member_with(key) for key in log.store.key_store.disks.state.queue]
+
+
+@pytest.mark.parametrize(("n", "needed"), [(4, 2), (7, 3)])
+def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed: int) -> None:
+    log = MemberLog(n)
+    for member in range(needed):
+        assert log.client(wire.PutRequest(b"k", b"v")) == wire.PutResponse()
+        report(log, member, is_low=True)
+        report(log, member, is_low=True)
+    log.client(wire.AlarmRequest("DEACTIVATE", "NOSPACE"))
+    assert status(log).alarms == ("NOSPACE",)
+    for write in (wire.PutRequest(b"k", b"w"), wire.TxnRequest(success=(wire.PutRequest(b"k"),))):
+        refused = log.client(write)
+        assert isinstance(refused, wire.Failure)
+        assert "database space exceeded" in refused.message
+    assert log.client(wire.DeleteRangeRequest(b"k")) == wire.DeleteRangeResponse(deleted=1)
+    assert log.client(wire.CompactionRequest(log.store.revision)) == wire.CompactionResponse()
+    report(log, 0)
+    assert log.client(wire.PutRequest(b"k", b"v")) == wire.PutResponse()
+
+
+def test_a_leader_cannot_order_an_old_report_again() -> None:
+    log = MemberLog()
+    report(log, 0, is_low=True)
+    assert report(log, 1, sequence=1, is_low=True) == DiskReported()
+    report(log, 1, sequence=2)
+    assert isinstance(report(log, 1, sequence=1, is_low=True), wire.Failure)
+    assert status(log).alarms == ()
+
+
+def test_the_reports_of_former_members_are_dropped() -> None:
+    log = MemberLog(7)
+    for member in (4, 5, 6):
+        report(log, member, is_low=True, wants_turn=True)
+    log.store.enter(msgspec.structs.replace(log.genesis, members=log.genesis.members[:4]))
+    report(log, 0)
+    assert (status(log).alarms, queue(log)) == ((), [])
+    assert len(log.store.key_store.disks.state.reports) == 4
+
+
+def test_members_take_turns_and_a_liar_cannot_keep_its_turn() -> None:
+    log = MemberLog()
+    for member in (3, 1, 2, 3):
+        report(log, member, wants_turn=True)
+    assert queue(log) == [3, 1, 2]
+    log.now_ms += HOUR_MS
+    report(log, 3, wants_turn=True)
+    report(log, 2, wants_turn=True)
+    assert queue(log) == [1, 2, 3]
+    report(log, 1)
+    assert queue(log) == [2, 3]
+
+
+@pytest.mark.parametrize("lie", [0, 2**62])
+def test_a_liar_decides_neither_the_size_nor_the_end_of_a_defragment(lie: int) -> None:
+    log = MemberLog()
+    log.client(wire.DefragmentRequest())
+    report(log, 3, file_bytes=lie, defragmented=lie)
+    report(log, 0, file_bytes=100, defragmented=1)
+    assert status(log).is_defragmenting
+    for member in (1, 2):
+        report(log, member, file_bytes=100, defragmented=1)
+    assert (status(log).file_bytes, status(log).is_defragmenting) == (100, False)
+
+
+def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() -> None:
+    log = MemberLog()
+    checkpoints = CheckpointStore(log.store)
+    step_bytes = checkpoint_bytes(log.genesis.parameters.quota_bytes)
+    due = []
+    for _ in range(10):
+        log.client(wire.PutRequest(b"k", bytes(step_bytes // 8)))
+        due.append(checkpoints.executed(step_bytes // 5 + 1) is not None)
+    assert due == [False, False, False, False, True] * 2
+    for operation, is_due in (
+        (wire.DeleteRangeRequest(b"k"), False),
+        (wire.CompactionRequest(log.store.revision + 1), False),
+        (wire.StatusRequest(), True),  # its entry deletes the compacted values
+        (wire.StatusRequest(), False),
+        (wire.DefragmentRequest(), True),
+    ):
+        log.client(operation)
+        assert (checkpoints.executed(100) is not None) is is_due, operation
+
+
+@pytest.mark.parametrize("volume_mib", [128, 256, 1024, 4096, 32_768])
+def test_the_shares_leave_the_state_twice_its_quota(volume_mib: int) -> None:
+    quota_bytes = largest_quota_bytes(volume_mib * MIB)
+    shares, step_bytes = Shares.of(quota_bytes, volume_mib * MIB), checkpoint_bytes(quota_bytes)
+    copied_bytes = (ACCEPTED_INTERVALS + 1) * step_bytes + 7 * MIB  # and two entries of any size
+    assert 2 * copied_bytes + shares.log_growth_bytes * 5 // 4 <= shares.log_bytes
+    others = shares.log_bytes + 2 * shares.evidence_bytes + shares.reserve_bytes
+    assert others + documents_file_bytes(quota_bytes) + 2 * quota_bytes <= volume_mib * MIB
