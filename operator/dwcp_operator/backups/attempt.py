@@ -19,7 +19,7 @@ from typing import Final
 from dwcp._client.directory import trust_in
 from dwcp._net.fetch_records import http_session
 from dwcp.errors import BadCluster
-from dwcp.wire.backup import BackupDamagedError, BackupHead, framed, parts_of
+from dwcp.wire.backup import PART_BYTES_MAX, BackupDamagedError, BackupHead, framed, parts_of
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
 from dwcp_operator.admin.epochs import fetch_chain
@@ -35,6 +35,8 @@ from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup.documents import LOST
 
 _USE_VOLUMES: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
+OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
+"""Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
 """Half of a backup Pod's time limit, so that a slow chain leaves time for a full backup."""
@@ -158,7 +160,7 @@ class Attempt:
         problems = []
         for member in members:
             replay = replay or self._replay(chain)
-            document_lists = replay.document_lists
+            document_lists, used_bytes = replay.document_lists, replay.importer.used_bytes
             try:
                 asyncio.run(self._download(member, None if chain is None else replay.index))
                 replay.take(member.name, pieces_of(self._file))
@@ -174,6 +176,8 @@ class Attempt:
                     problem = f"it lacks the entries after {replay.index}"
                 elif replay.document_lists != document_lists:
                     problem = "its state has documents in it"
+                elif self._is_padded(replay.importer.used_bytes - used_bytes):
+                    problem = "it is much larger than its content"
                 elif problem is None and chain is None:
                     problem = witnesses.state_problem(replay, member)
                 if problem is None:
@@ -181,6 +185,10 @@ class Attempt:
                 problems.append(f"{member.name}: {problem}")
             replay = None
         raise NotTakenError(f"no member sent a valid backup: {'; '.join(problems)}. {_USE_VOLUMES}")
+
+    def _is_padded(self, used_bytes: int) -> bool:
+        """True if a member has filled its valid download with bytes that a restore ignores."""
+        return self._file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
         parts = documents.joined_parts(files, replay)

@@ -237,17 +237,28 @@ def test_the_key_is_not_enough_to_forge_a_backup(
     run("export", tmp_path, *history.options, *when, "--to", tmp_path / "out", code=1)
 
 
+def _padding() -> bytes:
+    """A part without entries, and with a large field that decoders skip."""
+    body = msgspec.msgpack.encode(["backup-entries", [], bytes(30 * 1024**2)])
+    return len(body).to_bytes(4, "big") + body
+
+
+@pytest.mark.parametrize("how", ["forged", "padded"])
 async def test_members_that_send_forged_or_old_data_are_skipped(
-    history: History, catalog: Catalog, tmp_path: Path
+    history: History, catalog: Catalog, tmp_path: Path, how: str
 ) -> None:
-    """Liars take over the members' ports. The first three to be asked send a bad log."""
+    """Liars take over the members' ports. The first ones to be asked send a bad log."""
     chain = catalog.chains()[0]
     (wanted,) = rows("verify", tmp_path / chain.name(1), *history.options)
     full, honest = (b"".join(catalog.read(chain.name(number))) for number in (0, 1))
     nothing_new = framed(list(parts_of([full]))[-1])
     *log, documents, end = parts_of([honest])
     sent = b"".join(map(framed, (*log, end)))
-    answers = [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new, sent]
+    bad = {
+        "forged": [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new],
+        "padded": [honest, _padding() * 3 + sent],
+    }
+    answers = [*bad[how], sent]
     keys = {
         f"{m.client}/dwcp/v1/backup/documents": m.identity for m in history.genesis.record.members
     }

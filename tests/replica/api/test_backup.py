@@ -105,6 +105,10 @@ def _missing_record(part: BackupPart) -> BackupPart:
     return BackupRecords(part.pairs[1:]) if isinstance(part, BackupRecords) else part
 
 
+def _repeated_record(part: BackupPart) -> BackupPart:
+    return BackupRecords(part.pairs * 2) if isinstance(part, BackupRecords) else part
+
+
 def _other_body(part: BackupPart) -> BackupPart:
     if isinstance(part, BackupEntries):
         (entry,) = part.entries
@@ -133,6 +137,7 @@ def _no_entries(part: BackupPart) -> BackupPart | None:
         (_without_votes, "no quorum of members has certified"),
         (_other_value, "state is not the one that was certified"),
         (_missing_record, "state is not the one that was certified"),
+        (_repeated_record, "has a record twice"),
         (_other_body, "not what its header says"),
         (_uncertified, "nothing proves that entry"),
         (_unsigned_genesis, "not all members have signed"),

@@ -164,6 +164,8 @@ class Importer:
         self._unsaved_bytes = 0
         self.origin: Origin | None = None
         self.count = 0
+        self.used_bytes = 0
+        """The size of the records and entries so far, without their encoding."""
         self.revision = 0
 
     @property
@@ -315,6 +317,7 @@ class Importer:
 
     def _save_some(self, size_bytes: int, commit: Callable[[], bool]) -> None:
         """Write changes to the disk now and then, so that a large state need not fit in memory."""
+        self.used_bytes += size_bytes
         self._unsaved_bytes += size_bytes
         if self._unsaved_bytes >= SAVE_BYTES:
             self._unsaved_bytes = 0
@@ -325,6 +328,8 @@ class Importer:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for key, value in pairs:
+            if self._records.get(key) is not None:  # the digest would not show the padding
+                raise BackupFaultError("the backup has a record twice")
             self._records.set(key, value)
         self.count += len(pairs)
         self._save_some(sum(len(key) + len(value) for key, value in pairs), self._records.commit)
