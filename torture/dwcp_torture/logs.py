@@ -6,6 +6,7 @@ import errno
 import json
 import re
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from typing import Final
@@ -23,7 +24,8 @@ class Logs:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._read: dict[int, int] = {}  # bytes of each file, by inode
+        self._read: dict[Path, tuple[int, int]] = {}
+        """For each log: the bytes read, and the time of its last rotation."""
         self._kills: Counter[str] = Counter()
 
     def expect_kill(self, name: str) -> None:
@@ -51,17 +53,23 @@ class Logs:
 
     def _added(self, path: Path) -> list[str]:
         """The lines added since the last read, including rotated ones (`files.rotate`)."""
-        lines = []
-        for file in (path.with_name(path.name + ".1"), path):
-            inode = file.stat().st_ino if file.exists() else None
-            if inode is None or (file != path and inode not in self._read):
-                continue
-            with file.open("rb") as log:
-                log.seek(self._read.get(inode, 0))
-                whole = log.read().rpartition(b"\n")[0]
-            self._read[inode] = self._read.get(inode, 0) + len(whole) + bool(whole)
-            lines += whole.decode("utf-8", "replace").splitlines()
-        return lines
+        older = path.with_name(path.name + ".1")
+        rotated_ns = older.stat().st_mtime_ns if older.exists() else 0
+        offset, known_ns = self._read.get(path, (0, rotated_ns))
+        before = b""
+        if rotated_ns != known_ns:
+            before, offset = _after(older, offset), 0
+        whole = _after(path, offset).rpartition(b"\n")[0]
+        self._read[path] = (offset + len(whole) + bool(whole), rotated_ns)
+        return (before + whole).decode("utf-8", "replace").splitlines()
+
+
+def _after(path: Path, offset: int) -> bytes:
+    """The content of a file from `offset` on; nothing if it does not exist."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        file.seek(offset)
+        return file.read()
+    return b""
 
 
 def _is_fault(line: str) -> bool:

@@ -21,14 +21,13 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
-from dwcp_operator.local.files import last_lines, rotate
+from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.gateway import answers, find_gateway
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.ports import is_free
 from dwcp_operator.local.processes import (
-    LOG_BYTES_MAX,
     SUPERVISOR_MODULE,
     find_members,
     find_outdated,
@@ -214,7 +213,6 @@ async def run_here(
             file.write(f"{utc_now()} {line}\n")
         emit(line)
 
-    rotate(layout.supervisor_log, size_max=LOG_BYTES_MAX)
     layout.supervisor_log.touch()
     supervisor = Supervisor(
         layout,
@@ -250,7 +248,6 @@ def start_detached(
     layout: Layout, lock: Lock, *, allow_strategies: bool, gateway_port: int | None = None
 ) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
-    rotate(layout.supervisor_log, size_max=LOG_BYTES_MAX)
     forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
     command = [
         *(sys.executable, "-P", "-m", SUPERVISOR_MODULE),

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
+
+from dwcp_runtime.files import PUBLIC, replace_file
 
 
 def rotate(path: Path, *, size_max: int) -> None:
-    """Rotate a log that exceeds `size_max` bytes, replacing the previous rotated file."""
-    try:
-        size = path.stat().st_size
-    except FileNotFoundError:
-        return
-    if size > size_max:
-        path.replace(path.with_name(path.name + ".1"))
+    """Move the content of a log that exceeds `size_max` bytes to NAME.1, replacing that file.
+
+    The log is emptied and not renamed, because its process keeps it open. On a full disk, the
+    content is dropped.
+    """
+    with suppress(OSError):
+        if path.stat().st_size <= size_max:
+            return
+        with path.open("r+b") as log:
+            log.seek(max(0, path.stat().st_size - 2 * size_max))
+            content = log.read()
+            rest = log.read()  # what was written during the long read
+            log.truncate(0)
+        replace_file(path.with_name(path.name + ".1"), content + rest, mode=PUBLIC, sync=False)
 
 
 def last_lines(path: Path, count: int) -> list[str]:

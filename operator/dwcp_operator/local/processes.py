@@ -18,12 +18,10 @@ from typing import Final
 
 import psutil
 
-from dwcp_operator.local.files import rotate
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
 from dwcp_operator.local.ports import LOOPBACK
 
 VERSION: Final = version("dwcp")
-LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 ALLOW_STRATEGIES: Final = "DWCP_ALLOW_TEST_STRATEGIES"
 REVISION: Final = "DWCP_REVISION"
 """The variable that tells a later supervisor which revision the process runs."""
@@ -153,7 +151,6 @@ class MemberProcess:
     ) -> MemberProcess:
         """Start a member in a session of its own, so that Ctrl-C reaches the supervisor only."""
         log.parent.mkdir(exist_ok=True)
-        rotate(log, size_max=LOG_BYTES_MAX)
         # A variable left in the user's shell must not allow a member to lie.
         environment = {k: v for k, v in os.environ.items() if k != ALLOW_STRATEGIES}
         environment.pop("DWCP_TRACING", None)  # the manifest decides

@@ -16,6 +16,7 @@ import psutil
 
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
+from dwcp_operator.local.files import rotate
 from dwcp_operator.local.gateway import LocalGateway
 from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
@@ -25,6 +26,7 @@ from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files import replace_file
 
+LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 BUSY_POLL_S: Final = 0.1
 IDLE_POLL_S: Final = 0.5
 CHECK_S: Final = 10.0
@@ -97,6 +99,8 @@ class Supervisor:
                 with suppress(OSError):  # shows `dwcp status` that the status is still current
                     os.utime(self._layout.status)
                 self._platform.note_ready()
+                for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
+                    rotate(log, size_max=LOG_BYTES_MAX)
                 self._gateway.ensure_running(self._platform.gateway_variables)
                 if (status := self._platform.status) is not None:
                     self._on_status(status)

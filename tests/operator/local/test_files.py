@@ -10,10 +10,12 @@ def test_a_log_is_rotated_only_above_its_size_limit(tmp_path: Path) -> None:
     rotate(log, size_max=10)
     log.write_text("x" * 10)
     rotate(log, size_max=10)
-    assert log.exists()
-    log.write_text("x" * 11)
-    rotate(log, size_max=10)
-    assert not log.exists()
+    assert log.stat().st_size == 10
+    with log.open("ab", buffering=0) as process:
+        process.write(b"x")
+        rotate(log, size_max=10)
+        process.write(b"later")
+    assert log.read_bytes() == b"later"
     assert (tmp_path / "demo-0.log.1").stat().st_size == 11
 
 
