@@ -61,6 +61,10 @@ class BackupReconciler:
     def touch(self) -> None:
         """Do nothing: every round reads everything."""
 
+    async def close(self) -> None:
+        """Remove the resource's metric."""
+        self._hide_deadline()
+
     async def round(self) -> float | None:
         """One round; seconds until the next, or None when the resource is gone.
 
@@ -169,8 +173,12 @@ class BackupReconciler:
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
             permit = _permit(admin_of(admin).key, bytes.fromhex(genesis))
-            await self._writer.create(build.permit(attempt, permit))
-            await self._writer.create(build.backup_pod(attempt, subject, self._settings.pod))
+            secret = await self._writer.create(build.permit(attempt, permit))
+            try:
+                await self._writer.create(build.backup_pod(attempt, subject, self._settings.pod))
+            except (ApiError, TakenError):
+                await self._writer.delete(secret)  # each retry would leave another one behind
+                raise
         except (StoreError, TakenError) as error:
             return str(error)
         return None

@@ -12,6 +12,7 @@ import pytest
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.objects import secrets as build
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -219,3 +220,14 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         words = " ".join(pod["containers"][0]["args"])
         assert "--volumes /members/demo-2 --until 0" in words
         assert "--incremental 0" in words
+
+
+async def test_a_pod_that_cannot_be_created_leaves_no_permit_behind() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        before = server.names("secrets")
+        server.fail = lambda method, path: method == "POST" and path.endswith("/pods")
+        with pytest.raises(ApiError):
+            await loop(api).round()
+        assert server.names("secrets") == before

@@ -41,6 +41,10 @@ class Loop(Protocol):
         """One round; seconds until the next, or None when the resource is gone."""
         ...
 
+    async def close(self) -> None:
+        """End its background tasks and connections."""
+        ...
+
 
 class _Worker:
     """The event that wakes a cluster's loop, and the time at which its last round ended."""
@@ -119,6 +123,7 @@ class Dispatcher:
             worker.beat = self._clock()
             if delay_s is None:
                 # Deleted or recreated. A new resource with the same name starts from scratch.
+                await reconciler.close()
                 reconciler, gone = self._make(*name), gone + 1
                 continue
             gone = 0

@@ -19,7 +19,7 @@ class Rounds:
     def __init__(self) -> None:
         self.created: list[str] = []
         self.asked: list[str] = []
-        self.touched = 0
+        self.touched = self.closed = 0
         self.answers: list[float | Exception | None] = []
         self.hangs: asyncio.Event | None = None
 
@@ -29,6 +29,9 @@ class Rounds:
 
     def touch(self) -> None:
         self.touched += 1
+
+    async def close(self) -> None:
+        self.closed += 1
 
     async def round(self) -> float | None:
         self.asked.append("round")
@@ -63,6 +66,16 @@ async def test_events_share_one_worker_and_make_it_read_everything() -> None:
         assert rounds.created == ["shop/demo"]
         assert rounds.touched >= 1
         cancel_all()
+
+
+async def test_the_loop_of_a_deleted_resource_is_closed_and_forgotten() -> None:
+    rounds = Rounds()
+    rounds.answers = [None, None]
+    async with asyncio.TaskGroup() as tasks:
+        dispatcher = await run(rounds, tasks)
+        dispatcher.wake("shop", "demo")
+    assert rounds.closed == len(rounds.asked) == 2
+    assert not dispatcher._workers
 
 
 async def test_health_fails_while_a_round_does_not_end() -> None:
