@@ -1414,7 +1414,7 @@ spec:
                     items:
                       type: string
                   used:
-                    description: All names that members have ever had. None is reused.
+                    description: The 64 newest names that members have had. No name is reused.
                     type: array
                     items:
                       type: string

@@ -125,6 +125,8 @@ class Monitor:
 
     async def _poll(self, http: aiohttp.ClientSession) -> None:
         record = self.cluster.record
+        for name in self._reports.keys() - {member.name for member in record.members}:
+            del self._reports[name], self._last_contact_s[name]
         observations = await asyncio.gather(
             *(self._observe(http, member) for member in record.members)
         )

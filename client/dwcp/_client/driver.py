@@ -107,7 +107,7 @@ class Driver:
         self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: set[asyncio.Task[None]] = set()
         self._running = False
         self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
@@ -379,13 +379,15 @@ class Driver:
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine, name=name)
         task.add_done_callback(self._on_end)
-        self._tasks.append(task)
+        self._tasks.add(task)
         return task
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
         """Background tasks should never end. If one does, fail all waiting callers."""
         if not task.cancelled():
             self._fail_client(task.get_name(), task.exception() or RuntimeError("it stopped"))
+        elif self._running:
+            self._tasks.remove(task)  # the connection to a former member
 
     def _fail_client(self, part: str, failure: BaseException) -> None:
         self._failure = failure

@@ -120,6 +120,10 @@ class Observer:
         members = [self._platform.member(name) for name in self._members]
         running = {member.name for member in members if member.running}
         self._late &= running
+        known = {*self._members, *self._platform.state.joining}
+        for remembered in (self.identities, self._silent):
+            for name in remembered.keys() - known:
+                del remembered[name]
         for name in self._asking.keys() - running:
             self._asking.pop(name).cancel()
         return await asyncio.gather(*map(self._member, members))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -61,6 +62,7 @@ LAST_SEEN_S: Final = 60.0
 LONG_WAITS: Final = frozenset({WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH})
 TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
+USED_NAMES_MAX: Final = 64
 
 _log = logging.getLogger(__name__)
 
@@ -316,7 +318,7 @@ class Reconciler:
             epoch=known.epoch,
             record=chain.current.hash().hex(),
             names=known.members,
-            used=tuple(sorted(known.used)),
+            used=newest_names(known.used),
             joining=change.joining if change is not None else (),
             keys=rotation(self._platform.state.cluster.rotation, remembered, known.epoch),
         )
@@ -328,6 +330,11 @@ class Reconciler:
         self._troubles = {text: self._troubles.get(text, 0) + 1 for text in texts}
         lasting = (t for t, rounds in self._troubles.items() if rounds >= TROUBLE_ROUNDS_SHOWN)
         return "; ".join(lasting)
+
+
+def newest_names(names: Collection[str]) -> tuple[str, ...]:
+    """The USED_NAMES_MAX names with the highest numbers. New members get higher ones."""
+    return tuple(sorted(names, key=lambda name: (len(name), name))[-USED_NAMES_MAX:])
 
 
 def rotation(

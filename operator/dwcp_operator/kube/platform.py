@@ -307,10 +307,12 @@ class KubePlatform:
         return True
 
     async def stop_member(self, name: str) -> bool:
-        """Delete the member's Pod."""
-        existing = self._current.find(POD, name)
+        """Delete the member's Pod, and the token of a replica that will never be a member."""
+        existing, subject = self._current.find(POD, name), self._subject
         if existing is None or is_terminating(existing):
             return False
+        if name not in subject.everyone:
+            await self._delete_secret(subject.token_secret(name))
         await self._writer.delete(existing)
         return True
 
@@ -392,9 +394,12 @@ class KubePlatform:
         """Remove the Secrets of a revoked client."""
         subject = self._subject
         for name in (subject.client_secret(client), subject.client_key_secret(client)):
-            secret = await self._writer.api.get(SECRET, subject.namespace, name)
-            if secret is not None and is_ours(subject, secret):
-                await self._writer.delete(secret)
+            await self._delete_secret(name)
+
+    async def _delete_secret(self, name: str) -> None:
+        secret = await self._writer.api.get(SECRET, self._subject.namespace, name)
+        if secret is not None and is_ours(self._subject, secret):
+            await self._writer.delete(secret)
 
     def authority(self) -> bytes | None:
         """`ca.crt` of the user's Secret. Raises StoreError when that is missing."""

@@ -111,6 +111,10 @@ class MemberProcesses:
             kill(run.process.process)
         return False
 
+    def forget(self, name: str) -> None:
+        """Forget a former member that has stopped."""
+        self._runs.pop(name, None)
+
     def stop_all(self) -> list[str]:
         """Ask all members to stop, and kill slow ones. Returns those that still run."""
         for name in list(self._runs):

@@ -7,6 +7,7 @@ the only one that writes cluster.json and status.json; commands change the manif
 from __future__ import annotations
 
 import secrets
+import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path
@@ -57,6 +58,9 @@ from dwcp_runtime.files import PUBLIC, replace_file, sync_directory, write_once
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
 """A volume with this file holds a member's identity."""
+FORMER_FILE: Final = "former"
+FORMER_KEPT: Final = 4
+"""The directories of this many former members are kept, to find out why they failed."""
 UNUSED: Final = {
     "image": None,
     "resources": Resources(),
@@ -266,7 +270,22 @@ class LocalPlatform:
             (self._layout.volume(name) / IDENTITY_FILE).unlink(missing_ok=True)
             self._layout.token(name).unlink(missing_ok=True)
             self._store(members=tuple(m for m in self._file.members if m.name != name))
+            self._processes.forget(name)
+            self._keep_as_former(name)
         return False
+
+    def _keep_as_former(self, name: str) -> None:
+        """Mark a former member's directory, and delete all but the newest marked ones."""
+        volume = self._layout.volume(name)
+        if volume.is_dir():
+            (volume / FORMER_FILE).touch()
+        marks = sorted(volume.parent.glob(f"*/{FORMER_FILE}"), key=lambda m: m.stat().st_mtime_ns)
+        for old in (mark.parent for mark in marks[:-FORMER_KEPT]):
+            if self._ports(old.name) is None:
+                shutil.rmtree(old, ignore_errors=True)
+                for log in self._layout.log(old.name).parent.glob(f"{old.name}.log*"):
+                    log.unlink()
+                self._emit(f"deleted the directory and the logs of the former member {old.name}")
 
     # --- keys ------------------------------------------------------------------------------------
 

@@ -414,7 +414,7 @@ class MembershipStatus(Model):
     names: Annotated[tuple[str, ...], Field(strict=False)]
     """Names of the members, in the order of their numbers."""
     used: Annotated[tuple[str, ...], Field(strict=False)]
-    """All names that members have ever had. None is reused."""
+    """The 64 newest names that members have had. No name is reused."""
     joining: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names of new members that are being added."""
     keys: KeyRotationStatus | None = None

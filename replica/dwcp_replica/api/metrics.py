@@ -216,14 +216,17 @@ class ReplicaMetrics:
             ("node_id", "from_mode", "to_mode"),
         )
 
+    def forget_peers(self) -> None:
+        """Remove the series of all other members, so that those of former members end."""
+        for gauge in (*self._links.values(), *self._peers.values(), self._suspected):
+            gauge.clear()
+
     def show_link(self, peer: str, link: Link) -> None:
         """Set the gauges of one link; unknown values are omitted."""
         for name, gauge in self._links.items():
             value = getattr(link, name)
             if value is not None:
                 gauge.labels(peer).set(value / 1e6 if name.endswith("_us") else value)
-            else:
-                gauge.remove(peer)
 
     def _declare_store(self) -> None:
         self.store_size = self._gauge("store_size_bytes", "Size of the store's data and history.")
@@ -246,8 +249,6 @@ class ReplicaMetrics:
             value = getattr(peer, name)
             if value is not None:
                 gauge.labels(peer.name).set(value / 1e3 if name.endswith("_ms") else value)
-            else:
-                gauge.remove(peer.name)
         self._suspected.labels(peer.name).set(peer.suspicion is not None)
 
     def _make_components(self) -> None:

@@ -4,7 +4,7 @@ Peer numbers come from the engine (`Replica.peers`) and stay the same across epo
 kinds of peers: members of the current record, learners that the admin has announced since, and
 former members. Members and learners are always dialed. Former members are dialed until a quorum has
 the epoch's start (`settle`). After that they are dialed only while they are connected to us, so
-that one that was offline learns of its removal.
+that one that was offline learns of its removal. Later epochs do not change that.
 
 A member that rotates its key has two numbers for a while. It keeps its certificate, and is dialed
 under its current number.
@@ -24,10 +24,10 @@ class Roster:
     def __init__(self, local: LocalMember, record: EpochRecord) -> None:
         self.local = local
         self.members: tuple[Member, ...] = ()
-        self.settled = False
         self._numbers: dict[bytes, int] = {}
         self._current: frozenset[int] = frozenset()
         self._former: frozenset[int] = frozenset()
+        self._retired: frozenset[int] = frozenset()
         self._aliases: frozenset[int] = frozenset()
         self.set_peers(record.members)
         self.enter(local, record)
@@ -44,13 +44,14 @@ class Roster:
         current = {self._numbers[m.identity] for m in record.members if m.identity in self._numbers}
         self._current = frozenset(current)
         self._former = frozenset(self._numbers.values()) - self._current
-        self.settled = False
+        self._retired -= self._current
         self._find_aliases()
 
     def readmit(self, members: Iterable[Member]) -> frozenset[int]:
         """Make former peers learners again, because an order names them. Returns their numbers."""
         again = self._former & {self._numbers.get(member.identity) for member in members}
         self._former -= again
+        self._retired -= again
         return again
 
     def _find_aliases(self) -> None:
@@ -64,7 +65,7 @@ class Roster:
 
     def settle(self) -> None:
         """A quorum has the start of the epoch, so former members are no longer needed."""
-        self.settled = True
+        self._retired = self._former
 
     def number_of(self, identity: bytes) -> int | None:
         """The number of the peer with this key; None if the key is unknown."""
@@ -89,7 +90,7 @@ class Roster:
 
     def is_retired(self, number: int) -> bool:
         """True for a former member that is no longer needed. It may only learn of its removal."""
-        return self.settled and number in self._former
+        return number in self._retired
 
     def others(self) -> Iterable[int]:
         """All numbers but our own."""

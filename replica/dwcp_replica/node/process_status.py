@@ -35,6 +35,8 @@ VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
+FORMER_SHOWN_MAX: Final = 8
+"""A status lists this many of the former members."""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
@@ -142,10 +144,12 @@ def refresh(
     roster = running.mesh.roster
     others = list(filter(roster.is_member, roster.others()))
     metrics.peers_connected.set(sum(map(running.mesh.connected, others)))
+    metrics.forget_peers()
     for number in others:
         metrics.show_link(roster.name(number), running.modes.links.link(number))
     for peer in _peers(running):
-        metrics.show_peer(peer)
+        if peer.role != "former":
+            metrics.show_peer(peer)
 
 
 def _of_record(record: EpochRecord, name: str) -> dict[str, Any]:
@@ -258,9 +262,9 @@ def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     status, roster = running.engine.status, running.mesh.roster
     proven = {proof.member for proof in status.evidence}
     peers = []
-    for number in roster.others():
-        if roster.is_alias(number):
-            continue
+    others = [number for number in roster.others() if not roster.is_alias(number)]
+    former = list(filter(roster.is_former, others))
+    for number in sorted({*others} - {*former[:-FORMER_SHOWN_MAX]}):
         member = roster.members[number]
         position = running.record.member_with(member.identity)
         statuses = status.outsiders if position is None else status.peers

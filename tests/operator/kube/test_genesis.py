@@ -19,10 +19,12 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.reconciler import USED_NAMES_MAX, newest_names
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.genesis import genesis_map
 from dwcp_operator.kube.writer import TakenError
+from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.resource.cluster import ClusterStatus, KeyRotationStatus, MembershipStatus
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import (
@@ -213,3 +215,22 @@ async def test_keys_older_than_the_requested_rotation_count_as_old() -> None:
         followed(genesis.chain, with_key(genesis.chain.current, 2, identity=new))
         assert await old_keys(server, genesis, 1) == {"demo-0", "demo-1", "demo-3"}
         assert await old_keys(server, genesis, 2) == {*SIGNERS}, "asked for again"
+
+
+def test_the_status_lists_only_the_newest_names() -> None:
+    names = [f"demo-{number}" for number in range(1000)]
+    assert newest_names(set(names)) == tuple(names[-USED_NAMES_MAX:])
+
+
+async def test_a_learner_that_is_given_up_loses_its_token() -> None:
+    async with serving() as (server, api):
+        _, platform = await published(server, api)
+        members, before = tuple(IDENTITIES), server.names("secrets")
+        platform.set_members(members, ("demo-4",))
+        template = rollout(platform.state.cluster, None).template
+        await platform.start_member("demo-4", template, published=False)
+        assert server.names("secrets") > before
+        await platform.read()
+        platform.set_members(members, ())
+        assert await platform.stop_member("demo-4")
+        assert server.names("secrets") == before

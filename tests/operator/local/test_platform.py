@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -14,7 +15,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses
-from dwcp_operator.local.platform import LocalPlatform
+from dwcp_operator.local.platform import FORMER_FILE, FORMER_KEPT, LocalPlatform
 from dwcp_operator.plan.observation import Volume
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.manifest import load_manifest
@@ -157,6 +158,23 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     assert platform.state.orphans == ()
     assert not key.exists()
     assert len(open_layout(layout.root)[1].members) == 4
+
+
+async def test_only_the_last_former_members_keep_their_directories(layout: Layout) -> None:
+    platform = await platform_of(layout)
+    members = tuple(f"demo-{number}" for number in range(4))
+    platform.set_members(members, ())
+    former = [f"demo-{number}" for number in range(4, 6 + FORMER_KEPT)]
+    layout.log("any").parent.mkdir(exist_ok=True)
+    for name in (*members, *former):
+        await platform.ensure_volume(name)
+        layout.log(name).touch()
+    for age, name in enumerate(former):
+        await platform.stop_member(name)
+        os.utime(layout.volume(name) / FORMER_FILE, (age, age))
+    kept = {*members, *former[2:]}
+    assert {path.name for path in layout.volume("any").parent.iterdir()} == kept
+    assert {path.stem for path in layout.log("any").parent.iterdir()} == kept
 
 
 async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> None:

@@ -30,6 +30,21 @@ def test_a_member_whose_key_changes_is_dialed_once() -> None:
     assert roster.dialed((1,)) == [2, 3, 4]
 
 
+def test_later_epochs_do_not_dial_a_retired_member_again() -> None:
+    roster = Roster(LOCAL, GENESIS)
+    new = replace(REKEYED, name="new", certificate=bytes(32))
+    record = replace(GENESIS, epoch=1, members=(*GENESIS.members[:3], new))
+    roster.set_peers([*GENESIS.members, new])
+    roster.enter(LOCAL, record)
+    assert roster.dialed(()) == [1, 2, 3, 4]
+    roster.settle()
+    roster.enter(LOCAL, replace(record, epoch=2))
+    assert roster.is_retired(3)
+    assert roster.dialed(()) == [1, 2, 4]
+    roster.readmit(GENESIS.members)
+    assert roster.dialed(()) == [1, 2, 3, 4]
+
+
 def test_a_peer_with_a_members_name_but_another_certificate_is_not_its_alias() -> None:
     roster = Roster(LOCAL, GENESIS)
     roster.set_peers([*GENESIS.members, replace(REKEYED, certificate=bytes(32))])

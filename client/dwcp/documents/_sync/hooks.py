@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -40,7 +41,7 @@ class Hooks:
     signer: Signer
     verifier: Verifier
     checker: ReplyChecker
-    start: Callable[[Coroutine[Any, Any, None], str], object]
+    start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
     trust: Trust
     authority: ssl.SSLContext | None
     answer: Callable[[ServerHello], ClientHello]

@@ -78,6 +78,7 @@ class Documents:
         self.exchanges = Exchanges(self.store, self._send_pending)
         self._via = via
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
+        self._connecting: dict[int, asyncio.Task[None]] = {}
         self._outboxes: dict[str, Outbox] = {}
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._open: set[str] = set()
@@ -95,7 +96,7 @@ class Documents:
         if name in self._open:
             return
         self._open.add(name)
-        if not self._connections:
+        if len(self._open) == 1:
             self._hooks.start(self._run(), "dwcp-documents")
             self._hooks.start(self._follow_forever(), "dwcp-document-strategies")
         self.update_members()
@@ -105,7 +106,7 @@ class Documents:
                 self._begin_sync(member, name)
 
     def update_members(self) -> None:
-        """Connect to new members, and count receipts according to the newest record."""
+        """Connect to exactly the members, and count receipts according to the newest record."""
         records = self._hooks.checker.records
         for record in records.records:
             self._authors.add(record)
@@ -114,7 +115,12 @@ class Documents:
         for outbox in self._outboxes.values():
             if outbox.voters.epoch != records.current.epoch:
                 outbox.change_epoch(self._voters())
-        for member, peer in enumerate(self._hooks.checker.peers):
+        checker = self._hooks.checker
+        for former in self._connections.keys() - checker.members:
+            self._connecting.pop(former).cancel()
+            self._connections.pop(former).mark_removed()
+        for member in checker.current:
+            peer = checker.peers[member]
             chosen = self._via is None or peer.name in self._via
             if chosen and member not in self._connections:
                 self._connections[member] = self._connection(member, peer)
@@ -254,7 +260,7 @@ class Documents:
             path=PATH,
             decode=decode_replica_gossip,
         )
-        hooks.start(connection.run(), f"dwcp-documents-{number}")
+        self._connecting[number] = hooks.start(connection.run(), f"dwcp-documents-{number}")
         return connection
 
     def _voters(self) -> Voters:
