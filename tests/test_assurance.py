@@ -1,4 +1,4 @@
-"""The tests that assurance.md and security.md name for each promise and flaw exist."""
+"""The tests that assurance.md, security.md and growth.md name for their claims exist."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ pytestmark = pytest.mark.lint
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = (ROOT / "docs" / "design" / "assurance.md").read_text()
 SECURITY = (ROOT / "docs" / "concepts" / "security.md").read_text()
+GROWTH = (ROOT / "docs" / "reference" / "growth.md").read_text()
 NAMED = re.compile(r"`(tests/[\w/]+\.py)::(test_\w+)`")
 ABSENT = "not there yet"
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -36,7 +37,7 @@ def defined_in(path: str) -> frozenset[str]:
 
 
 def named() -> Iterator[tuple[str, str]]:
-    for match in NAMED.finditer(PAGE + SECURITY):
+    for match in NAMED.finditer(PAGE + SECURITY + GROWTH):
         yield match[1], match[2]
 
 
@@ -46,7 +47,7 @@ def test_every_named_test_exists() -> None:
         for path, test in named()
         if not (ROOT / path).is_file() or test not in defined_in(path)
     ]
-    assert not missing, f"assurance.md or security.md names tests that are not there: {missing}"
+    assert not missing, f"the documentation names tests that are not there: {missing}"
 
 
 @pytest.mark.parametrize("table", ["promises", "flaws"])
@@ -58,8 +59,9 @@ def test_every_row_names_a_test_or_says_what_is_absent(table: str) -> None:
     print(f"{table}: {len(table_rows)} rows, {len(absent)} say what is not there yet: {absent}")
 
 
-def test_every_row_of_the_security_model_names_a_test() -> None:
-    lines = [line for line in SECURITY.splitlines() if line.startswith("| ")]
+@pytest.mark.parametrize("page", [SECURITY, GROWTH], ids=["security", "growth"])
+def test_every_row_of_a_page_names_a_test(page: str) -> None:
+    lines = [line for line in page.splitlines() if line.startswith("| ")]
     assert lines
     assert [row for row in lines if not (NAMED.search(row) or row.endswith("| test |"))] == []
 

@@ -421,6 +421,11 @@ def test_the_last_changes_of_the_mode_are_remembered() -> None:
         ("2026-01-06", "Datacenter"),
         ("2026-01-03", "Internet"),
     ]
+    for mode in ["Datacenter", "Internet"] * 3:
+        seen = replace(seen, agreed=replace(seen.agreed, mode=mode))
+        now = "2026-02-01T00:00:00Z"
+        status = cluster_status(seen, generation=1, cluster_id=None, before=status, now=now)
+    assert len(status.mode_changes) == 5
 
 
 @pytest.mark.parametrize(
