@@ -28,7 +28,8 @@ affinity: {}
 podAnnotations: {}
 priorityClassName: ""
 
-# Create a PodMonitor, so that the Prometheus operator scrapes the operator's metrics.
+# Create a PodMonitor, so that the Prometheus operator scrapes the operator's metrics. A console with
+# TLS gets one too, and alerts for its certificate.
 podMonitor: false
 
 # A web console for all clusters. Users sign in with their Kubernetes tokens.

@@ -6,11 +6,13 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 from aiohttp import web
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
-from dwcp_runtime.certificates import TlsFiles, renewing_context
+from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 from dwcp_runtime.http_server import HttpServer, runner_of
 
 
@@ -21,11 +23,24 @@ async def serve(
     on_ready: Callable[[], None],
 ) -> None:
     """Serve until SIGTERM or SIGINT. `on_ready` is called when the port is open. Raises OSError."""
-    context = None if tls is None else renewing_context(tls)
+    registry = CollectorRegistry()
+    monitor = TlsMonitor(registry)
+    context = None if tls is None else renewing_context(tls, monitor)
+
+    async def readyz(_request: web.Request) -> web.Response:
+        problem = monitor.problem()
+        return web.Response(text=f"{problem or 'ok'}\n", status=503 if problem else 200)
+
+    async def scrape(_request: web.Request) -> web.Response:
+        headers = {"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}
+        return web.Response(body=generate_latest(registry), headers=headers)
+
     stop = stop_on_signal()
     async with opened_site as site:
         app = web.Application(client_max_size=BODY_BYTES_MAX)
         app.router.add_get("/", _redirect)
+        app.router.add_get("/readyz", readyz)
+        app.router.add_get("/metrics", scrape)
         app.add_subapp(PREFIX, Console(site).application())
         server = HttpServer(runner_of(app, shutdown_s=1))
         try:

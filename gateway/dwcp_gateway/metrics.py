@@ -16,6 +16,7 @@ from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp_runtime.certificates import TlsMonitor
 
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 _BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
@@ -61,6 +62,7 @@ class GatewayMetrics:
         self.registry = CollectorRegistry()
         self.requests = _Requests()
         self.registry.register(self.requests)
+        self.tls = TlsMonitor(self.registry)
         self.liars = Gauge(
             "dwcp_gateway_liars",
             "Replicas proven to have lied to the gateway.",

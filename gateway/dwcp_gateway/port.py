@@ -72,9 +72,9 @@ async def open_port(
     `runner` is set up and cleaned up here. Other processes can listen on a `shared` port, too.
     Raises OSError, also when the files can't be used.
     """
-    context = (
-        None if files is None else renewing_context(structs.replace(files, protocols=PROTOCOLS))
-    )
+    context = None
+    if files is not None:
+        context = renewing_context(structs.replace(files, protocols=PROTOCOLS), rpc.metrics.tls)
     async with AsyncExitStack() as stack:
         await runner.setup()
         assert runner.server is not None, "it is set up"

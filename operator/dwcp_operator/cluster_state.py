@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import Origin
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.resource.access import GatewayStatus
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_runtime.expiry import Validity
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,8 @@ class ClusterState:
     storage_size: str | None = None
     """The largest size that was requested for a volume."""
     gateway: GatewayStatus | None = None
+    certificates: Mapping[tuple[str, str], Validity] = field(default_factory=dict)
+    """The certificates in use, by the name of their Secret and file."""
 
 
 @dataclass(frozen=True, slots=True)

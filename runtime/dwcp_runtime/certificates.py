@@ -1,4 +1,4 @@
-"""Server certificates that are reloaded when their files change.
+"""Server certificates that are reloaded when their files change, and their metrics.
 
 cert-manager and Kubernetes replace a Secret's files without notifying the server, so each handshake
 checks them first. If the new files are missing or do not match yet, the previous certificate stays
@@ -8,13 +8,26 @@ in use.
 from __future__ import annotations
 
 import logging
+import math
 import ssl
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct
+from prometheus_client import CollectorRegistry, Counter
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from dwcp._net.tls import FileStamp, file_stamp
+from dwcp_runtime.expiry import Validity, validity_of
+
+SERVER: Final = "server"
+CLIENT_AUTHORITY: Final = "client-authority"
+LOG_GAP_S: Final = 60.0
+_X509_V_ERR_CERT_HAS_EXPIRED: Final = 10
 
 _log = logging.getLogger(__name__)
 
@@ -37,6 +50,11 @@ class TlsFiles(Struct, frozen=True):
         Raises OSError or ssl.SSLError when they are missing or do not match.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.configure(context)
+        return context
+
+    def configure(self, context: ssl.SSLContext) -> None:
+        """Load the current files into a new server context. Raises like `context`."""
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # reject encrypted keys: the library would prompt for the password on a terminal
         context.load_cert_chain(self.certificate, self.key, password="")
@@ -45,7 +63,6 @@ class TlsFiles(Struct, frozen=True):
             context.verify_mode = ssl.CERT_REQUIRED
         if self.protocols:
             context.set_alpn_protocols(self.protocols)
-        return context
 
     def stamps(self) -> tuple[FileStamp, ...]:
         """Stamps that change whenever a file changes. Raises OSError."""
@@ -53,42 +70,138 @@ class TlsFiles(Struct, frozen=True):
         return tuple(file_stamp(path) for path in files)
 
 
-class _ReloadingContext:
+class _Loaded:
     """The newest matching certificate and key. Raises the same errors as `TlsFiles.context`."""
 
     def __init__(self, files: TlsFiles) -> None:
-        self.files = files
+        self._files = files
         self._stamps = files.stamps()
-        self.context = files.context()
+        self.pems, self.context = self._read(), files.context()
         self._logged_error: str | None = None
 
-    def reload(self) -> bool:
-        """Reload the files if they have changed. True if the new files are usable."""
+    def _read(self) -> dict[str, bytes]:
+        paths = {SERVER: self._files.certificate, CLIENT_AUTHORITY: self._files.authority}
+        return {role: path.read_bytes() for role, path in paths.items() if path is not None}
+
+    def reload(self) -> None:
+        """Reload the files if they have changed."""
         try:
-            stamps = self.files.stamps()
+            stamps = self._files.stamps()
             if stamps == self._stamps:
-                return False
-            context = self.files.context()
+                return
+            pems, context = self._read(), self._files.context()
         except OSError as error:  # includes ssl.SSLError
             if str(error) != self._logged_error:
-                _log.warning("%s cannot be used yet: %s", self.files.certificate, error)
+                _log.warning("%s cannot be used yet: %s", self._files.certificate, error)
             self._logged_error = str(error)
-            return False
-        self._stamps, self.context, self._logged_error = stamps, context, None
-        return True
+            return
+        self._stamps, self.pems, self.context, self._logged_error = stamps, pems, context, None
 
 
-def renewing_context(files: TlsFiles) -> ssl.SSLContext:
-    """A server's TLS context that reloads its files before a handshake.
+class TlsMonitor(Collector):
+    """Reports a process's certificates and failed handshakes, in the log and as metrics."""
 
-    Raises OSError or ssl.SSLError when they cannot be used now.
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.served: _Loaded | None = None
+        self.others: dict[str, Path] = {}
+        """Files for outgoing connections, by role. Roles of authorities end in "authority"."""
+        self._problem: str | None = None
+        self._logged_at_s: dict[str, float] = {}
+        self._failures = Counter(
+            "dwcp_tls_handshakes_failed",
+            "TLS handshakes that failed, by reason.",
+            ("reason",),
+            registry=registry,
+        )
+        self._failures.labels("client-certificate-expired")  # its alert must see the first one
+        registry.register(self)
+
+    def problem(self) -> str | None:
+        """Why no client can connect now, or None. Each change is logged."""
+        now_s = time.time()
+        problems = (
+            f"the {role} certificate {problem}: renew it, or check the clock"
+            for role, validity in _validities(self._served_pems(), now_s)
+            if (problem := validity.problem(now_s)) is not None
+        )
+        current = next(problems, None)
+        if current != self._problem:
+            level = logging.INFO if current is None else logging.ERROR
+            _log.log(level, "%s", current or "the certificates are valid again")
+        self._problem = current
+        return current
+
+    def _served_pems(self) -> dict[str, bytes]:
+        if self.served is None:
+            return {}
+        self.served.reload()
+        return self.served.pems
+
+    def handshake_failed(self, error: OSError, host: str) -> None:
+        """Count a failed handshake. Anybody can cause one, so the log shows only some."""
+        reason = "own-certificate-invalid" if self.problem() else _failure_reason(error)
+        self._failures.labels(reason).inc()
+        now_s = time.monotonic()
+        if now_s - self._logged_at_s.get(reason, -math.inf) >= LOG_GAP_S:
+            self._logged_at_s[reason] = now_s
+            _log.warning("a TLS handshake with %s failed (%s): %r", host, reason, error)
+
+    def collect(self) -> Iterator[Metric]:
+        """The samples for Prometheus."""
+        expiry, deadline = (
+            GaugeMetricFamily(f"dwcp_certificate_{name}", about, labels=("certificate",))
+            for name, about in (
+                ("expiry_timestamp_seconds", "When a certificate in use, or its chain, expires."),
+                ("renew_by_timestamp_seconds", "When the renewal of a certificate is overdue."),
+            )
+        )
+        self.problem()  # a server without probes must log it, too
+        pems = {**self._served_pems()}
+        for role, path in self.others.items():
+            with suppress(OSError):  # the next connection reports it
+                pems[role] = path.read_bytes()
+        for role, validity in _validities(pems, time.time()):
+            expiry.add_metric((role,), validity.end_s)
+            deadline.add_metric((role,), validity.renew_by_s)
+        yield from (expiry, deadline)
+
+
+def _validities(pems: Mapping[str, bytes], now_s: float) -> Iterator[tuple[str, Validity]]:
+    for role, pem in pems.items():
+        validity = validity_of(pem, now_s, is_authority=role.endswith("authority"))
+        if validity is not None:
+            yield role, validity
+
+
+def _failure_reason(error: OSError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        is_expired = error.verify_code == _X509_V_ERR_CERT_HAS_EXPIRED
+        return "client-certificate-expired" if is_expired else "client-certificate-refused"
+    reason = getattr(error, "reason", None) or ""
+    if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+        return "client-certificate-missing"
+    return "refused-by-client" if "ALERT" in reason else "other"
+
+
+class RenewingContext(ssl.SSLContext):
+    """A server's TLS context that reloads its files before a handshake."""
+
+    monitor: TlsMonitor
+
+
+def renewing_context(files: TlsFiles, monitor: TlsMonitor) -> RenewingContext:
+    """Create the context, and let `monitor` report on it.
+
+    Raises OSError or ssl.SSLError when the files cannot be used now.
     """
-    current = _ReloadingContext(files)
-    outer = files.context()
+    current = monitor.served = _Loaded(files)
+    outer = RenewingContext(ssl.PROTOCOL_TLS_SERVER)
+    files.configure(outer)
 
     def choose(connection: ssl.SSLObject, _name: str | None, _outer: Any) -> None:
         current.reload()
         connection.context = current.context
 
-    outer.sni_callback = choose  # also called without a server name
+    outer.sni_callback, outer.monitor = choose, monitor  # also called without a server name
+    monitor.problem()
     return outer

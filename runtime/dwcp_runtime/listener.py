@@ -24,10 +24,11 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import Any, Final, Generic, TypeVar, cast
+
+from dwcp_runtime.certificates import RenewingContext
 
 MIB: Final = 1024 * 1024
 
@@ -413,11 +414,13 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
             return
         loop.call_soon(below.insert)  # after `start_tls` has set its protocol, before that reads
         try:
-            with suppress(OSError):
-                secure = await loop.start_tls(plain, self, context, server_side=True)
-                if secure is not None and not plain.is_closing():
-                    self._transport, self._needs_tls, self._is_reading = secure, False, True
-                    self.update()
+            secure = await loop.start_tls(plain, self, context, server_side=True)
+            if secure is not None and not plain.is_closing():
+                self._transport, self._needs_tls, self._is_reading = secure, False, True
+                self.update()
+        except OSError as error:
+            if isinstance(context, RenewingContext):
+                context.monitor.handshake_failed(error, self.host)
         finally:
             if self._needs_tls:
                 self.abort()

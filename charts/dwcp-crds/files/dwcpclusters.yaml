@@ -400,7 +400,8 @@ spec:
                 default: {}
                 properties:
                   podMonitor:
-                    description: Create a PodMonitor, so that the Prometheus operator scrapes the members.
+                    description: Create PodMonitors, so that the Prometheus operator scrapes the members
+                      and gateways.
                     type: boolean
                     default: false
                   rules:
@@ -1522,6 +1523,35 @@ spec:
                     description: Number of gateways that answer.
                     type: integer
                     default: 0
+              certificates:
+                description: The certificates of the members and the gateways, unless the epoch records
+                  pin them.
+                type: array
+                default: []
+                items:
+                  description: When a certificate in one of the cluster's Secrets expires.
+                  type: object
+                  required:
+                  - secret
+                  - file
+                  - expires
+                  - renewBy
+                  properties:
+                    secret:
+                      description: The name of the Secret.
+                      type: string
+                    file:
+                      description: tls.crt for the certificate and its chain, ca.crt for the authorities.
+                      type: string
+                    expires:
+                      description: When it expires.
+                      type: string
+                      format: date-time
+                    renewBy:
+                      description: From this time on, its renewal is overdue, and the condition Degraded
+                        says so.
+                      type: string
+                      format: date-time
               members:
                 description: The members.
                 type: array

@@ -45,7 +45,7 @@ spec:
             - name: https
               containerPort: 8090
           readinessProbe:
-            httpGet: {path: /console/, port: https, scheme: HTTPS}
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
           {{- end }}

@@ -1,7 +1,7 @@
 """The gateway's health checks and metrics endpoint.
 
     GET /livez    the process runs: 200
-    GET /readyz   a read is answered by enough replicas: 200, else 503 with the reason
+    GET /readyz   the certificates are valid, and enough replicas answer a read: 200, else 503
     GET /metrics  Prometheus metrics
 
 The probes have their own plain HTTP port, because a kubelet has no client certificate.
@@ -96,7 +96,7 @@ def probes_runner(backend: Backend, metrics: GatewayMetrics) -> web.AppRunner:
         return web.Response(text="ok\n")
 
     async def readyz(_request: web.Request) -> web.Response:
-        reason = await check.result()
+        reason = metrics.tls.problem() or await check.result()
         body = msgspec.json.encode({"ready": reason is None, "reason": reason or ""})
         status = 200 if reason is None else 503
         return web.Response(body=body, status=status, content_type="application/json")

@@ -161,7 +161,7 @@ class JsonServer:
 
     async def _health(self, request: web.Request) -> web.Response:
         serializable = request.query.get("serializable") == "true"
-        reason = await self._checks[serializable].result()
+        reason = self._metrics.tls.problem() or await self._checks[serializable].result()
         if reason is not None:
             return _json({"health": "false", "reason": reason}, 503)
         return _json({"health": "true", "reason": ""})

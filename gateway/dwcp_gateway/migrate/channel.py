@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -158,11 +158,15 @@ class ClientConnection(Connection):
 class Channel:
     """Calls to the first of several endpoints that can be reached.
 
-    `endpoints` are URLs or HOST:PORT. `timeout_s` limits a call with one answer.
+    `endpoints` are URLs or HOST:PORT. `timeout_s` limits a call with one answer. `tls` is called
+    for each connection, so that renewed files take effect.
     """
 
     def __init__(
-        self, endpoints: Sequence[str], tls: ssl.SSLContext | None = None, timeout_s: float = 7.0
+        self,
+        endpoints: Sequence[str],
+        tls: Callable[[], ssl.SSLContext] = tls_context,
+        timeout_s: float = 7.0,
     ) -> None:
         self._endpoints = endpoints
         self._tls = tls
@@ -219,8 +223,8 @@ class Channel:
         problems = []
         for endpoint in self._endpoints:
             url = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
-            tls = (self._tls or tls_context()) if url.scheme == "https" else None
             try:
+                tls = self._tls() if url.scheme == "https" else None
                 async with asyncio.timeout(CONNECT_S):
                     _, connection = await asyncio.get_running_loop().create_connection(
                         ClientConnection, url.hostname or "", url.port or 2379, ssl=tls

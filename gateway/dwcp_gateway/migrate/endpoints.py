@@ -24,3 +24,11 @@ class Sides:
     source: Endpoint
     target: Endpoint | None
     data_dir: Path
+
+    def certificates(self) -> dict[str, Path]:
+        """The files with certificates, by their name in metrics."""
+        files: dict[str, Path | None] = {}
+        for side, endpoint in (("from", self.source), ("to", self.target)):
+            if endpoint is not None:
+                files |= {f"{side}-client": endpoint.cert, f"{side}-authority": endpoint.cacert}
+        return {role: path for role, path in files.items() if path is not None}

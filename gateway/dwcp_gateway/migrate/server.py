@@ -185,7 +185,9 @@ async def serve(
         proxy = await stack.enter_async_context(
             Proxy(etcd, dwcp, advertise or url_of(*listen, tls))
         )
-        await stack.enter_async_context(open_port(*servers(proxy), *listen, tls))
+        http, rpc = servers(proxy)
+        rpc.metrics.tls.others = sides.certificates()
+        await stack.enter_async_context(open_port(http, rpc, *listen, tls))
         runner = _control_runner(proxy)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)

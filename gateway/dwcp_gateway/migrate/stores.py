@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from functools import partial
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import Message
@@ -150,8 +151,9 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
     async with AsyncExitStack() as stack:
 
         def remote(name: str, endpoint: Endpoint) -> RemoteStore:
+            tls = partial(tls_context, endpoint.cacert, endpoint.cert, endpoint.key)
             try:
-                tls = tls_context(endpoint.cacert, endpoint.cert, endpoint.key)
+                tls()
             except OSError as error:
                 raise BadTlsFilesError(f"can't use the TLS files: {error}") from None
             channel = Channel(endpoint.urls, tls)

@@ -27,8 +27,8 @@ from dwcp_operator.cluster_state import AdminKeys
 from dwcp_operator.errors import StoreError
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange, MembershipStatus
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
-from dwcp_operator.status.warnings import Concern
 
 FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"
@@ -79,8 +79,8 @@ class AdminKey:
         self._remember_own(keys, () if members is None else members.joining)
         record, foreign = chain.current, [] if known is None else [*known.foreign_changes]
         if members is not None:
-            recent = [one for one in chain.records if one.epoch >= members.epoch]
-            for old, new in pairwise(recent):
+            later = [one for one in chain.records if one.epoch > members.epoch]
+            for old, new in pairwise([chain.at(members.epoch) or record, *later]):
                 if what := ", ".join(self._foreign(old, new, members, has_keys=keys is not None)):
                     foreign.append(ForeignChange(epoch=new.epoch, what=what[:300]))
         is_known = known is not None and known.epoch == record.admin_epoch

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+
+from dwcp_runtime.expiry import Validity
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """The operator's metrics. Only the backup deadline has names of resources as labels."""
+    """The operator's metrics. Only deadlines have names of resources as labels."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
@@ -60,6 +63,18 @@ class OperatorMetrics:
             ["backup_namespace", "backup_cluster", "backup"],
             registry=self._registry,
         )
+        self._expiry, self._renew_by = (
+            Gauge(
+                f"dwcp_operator_certificate_{name}_timestamp_seconds",
+                about,
+                ["certificate_namespace", "certificate_cluster", "secret", "file"],
+                registry=self._registry,
+            )
+            for name, about in (
+                ("expiry", "When a certificate in one of a cluster's Secrets expires"),
+                ("renew_by", "When the renewal of such a certificate is overdue"),
+            )
+        )
         self.leads = Gauge(
             "dwcp_operator_leader",
             "1 while this process holds the lease and acts",
@@ -70,6 +85,17 @@ class OperatorMetrics:
             "Time since a round ended",
             registry=self._registry,
         )
+
+    def replace_certificates(
+        self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]
+    ) -> None:
+        """Replace the series of one cluster's certificates. Both are given by their labels."""
+        for labels in old:
+            self._expiry.remove(*labels)
+            self._renew_by.remove(*labels)
+        for labels, validity in new.items():
+            self._expiry.labels(*labels).set(validity.end_s)
+            self._renew_by.labels(*labels).set(validity.renew_by_s)
 
     def render(self) -> bytes:
         """The text that Prometheus scrapes."""

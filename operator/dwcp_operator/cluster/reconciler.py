@@ -18,6 +18,7 @@ from typing import Final
 import aiohttp
 
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.genesis import Genesis
@@ -46,6 +47,7 @@ from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.transitions import transitions
 from dwcp_operator.status.upgrade import upgrade_status
+from dwcp_runtime.expiry import Validity
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 60.0
@@ -90,6 +92,7 @@ class Reconciler:
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
         )
         self._check = RequestCheck(self._executor.clients.connect_administrator, check_s)
+        self._certificates: dict[tuple[str, ...], Validity] = {}
         self._read_at = 0.0
         self._stale = True
         self._written_at = time.monotonic()
@@ -175,7 +178,9 @@ class Reconciler:
         """Read everything; False if the resource is gone. If it fails, the next round retries."""
         self._stale = True
         began = time.monotonic()
-        if not await self._platform.read():
+        exists = await self._platform.read()
+        self._export_certificates(exists=exists)
+        if not exists:
             return False
         self._genesis.refresh()
         known, status = self._genesis.membership(), self._platform.state.status
@@ -187,6 +192,16 @@ class Reconciler:
             self._platform.set_members(known.members, joining)
         self._read_at, self._stale = began, False
         return True
+
+    def _export_certificates(self, *, exists: bool) -> None:
+        current: dict[tuple[str, ...], Validity] = {}
+        if exists:
+            state = self._platform.state
+            owner = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+            current = {(*owner, *place): one for place, one in state.certificates.items()}
+        if current != self._certificates:
+            self._metrics.replace_certificates(self._certificates, current)
+        self._certificates = current
 
     async def _observe_and_plan(self, target: Rollout) -> Situation:
         """Observe the members, and plan."""
@@ -300,8 +315,11 @@ class Reconciler:
             failing=failing_since(seen, *self._failure_times(seen.observed)),
         )
         update = {"storage_size": state.storage_size, "gateway": state.gateway}
-        status = status.model_copy(update={**update, "admin_key": self._admin_key.status(now)})
-        for concern in self._admin_key.concerns(status.admin_key):
+        admin_key, certificates = self._admin_key.status(now), state.certificates
+        keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
+        status = status.model_copy(update={**update, **keys})
+        expiring = certificate_concerns(certificates, time.time())
+        for concern in (*self._admin_key.concerns(admin_key), *expiring):
             status = _with_trouble(before, status, concern.message, concern.reason)
             if status.summary == "Healthy":
                 status = status.model_copy(update={"summary": concern.summary})

@@ -1,7 +1,9 @@
 """The operator's own certificate authority for the gateways of one cluster.
 
 Everything is in Secrets. A certificate is renewed 30 days before it expires, and the authority a
-year before. Until the old authority has expired, `ca.crt` contains both.
+year before. The authority keeps its key and name, so its old and new certificates both verify all
+that it has issued. No certificate starts at the current time. A renewal is therefore harmless even
+if a wrong clock has caused it.
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ AUTHORITY_VALID: Final = timedelta(days=3650)
 AUTHORITY_RENEWED: Final = timedelta(days=365)
 VALID: Final = timedelta(days=90)
 RENEWED: Final = timedelta(days=30)
-LEEWAY: Final = timedelta(hours=1)
-"""New certificates are backdated by this much, to allow for clock skew."""
+START: Final = datetime(2025, 1, 1, tzinfo=UTC)
+"""Every certificate is valid from this time on."""
 AUTHORITY_KEY: Final = "ca.key"
 
 
@@ -34,26 +36,26 @@ def utc() -> datetime:
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """The newest authority's key, and the certificates of all valid ones, newest first."""
+    """An authority's key and certificate."""
 
     key: ec.EllipticCurvePrivateKey
-    certificates: tuple[x509.Certificate, ...]
+    certificate: x509.Certificate
 
     @classmethod
     def load(cls, data: Mapping[str, bytes]) -> Authority:
         """Read an authority from a Secret's data. Raises ValueError if it is invalid."""
         key = serialization.load_pem_private_key(data.get(AUTHORITY_KEY, b""), password=None)
-        certificates = x509.load_pem_x509_certificates(data.get(AUTHORITY, b""))
+        certificate = x509.load_pem_x509_certificate(data.get(AUTHORITY, b""))
         if not isinstance(key, ec.EllipticCurvePrivateKey) or (
-            key.public_key() != certificates[0].public_key()
+            key.public_key() != certificate.public_key()
         ):
-            raise ValueError("its key and its newest certificate are not a pair")
-        return cls(key, tuple(certificates))
+            raise ValueError("its key and its certificate are not a pair")
+        return cls(key, certificate)
 
     @property
     def pem(self) -> bytes:
         """`ca.crt`."""
-        return b"".join(_pem(certificate) for certificate in self.certificates)
+        return _pem(self.certificate)
 
     def data(self) -> dict[str, bytes]:
         """The data for its Secret."""
@@ -67,8 +69,8 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
         builder = (
-            _builder(name, key, now, VALID)
-            .issuer_name(self.certificates[0].subject)
+            _builder(_name(name), key, now, VALID)
+            .issuer_name(self.certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
@@ -89,19 +91,19 @@ class Authority:
 
 
 def authority(old: Authority | None, name: str, now: datetime) -> Authority:
-    """The authority to use: the current one, or a new one if it expires soon."""
-    if old is not None and old.certificates[0].not_valid_after_utc - now > AUTHORITY_RENEWED:
+    """The authority to use: the current one, with a new certificate if that expires soon."""
+    if old is not None and old.certificate.not_valid_after_utc - now > AUTHORITY_RENEWED:
         return old
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1()) if old is None else old.key
+    subject = _name(name) if old is None else old.certificate.subject
     certificate = (
-        _builder(name, key, now, AUTHORITY_VALID)
-        .issuer_name(_name(name))
+        _builder(subject, key, now, AUTHORITY_VALID)
+        .issuer_name(subject)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
         .sign(key, hashes.SHA256())
     )
-    before = () if old is None else old.certificates
-    return Authority(key, (certificate, *(c for c in before if c.not_valid_after_utc > now)))
+    return Authority(key, certificate)
 
 
 def renewed(
@@ -125,14 +127,11 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
     except (KeyError, ValueError):
         return True
     issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
-    known = [
-        x509.SubjectKeyIdentifier.from_public_key(one.public_key()).digest
-        for one in ca.certificates
-    ]
+    known = x509.SubjectKeyIdentifier.from_public_key(ca.key.public_key()).digest
     return (
         key.public_key() != certificate.public_key()
         or certificate.not_valid_after_utc - now <= RENEWED
-        or issuer.key_identifier not in known
+        or issuer.key_identifier != known
         or _hosts(certificate) != set(hosts)
     )
 
@@ -146,15 +145,15 @@ def _hosts(certificate: x509.Certificate) -> set[str]:
 
 
 def _builder(
-    name: str, key: ec.EllipticCurvePrivateKey, now: datetime, valid: timedelta
+    subject: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, valid: timedelta
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
-        .subject_name(_name(name))
+        .subject_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - LEEWAY)
-        .not_valid_after(now + valid)
+        .not_valid_before(START)
+        .not_valid_after(max(now, START) + valid)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 

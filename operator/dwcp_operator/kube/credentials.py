@@ -11,6 +11,7 @@ from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
+from dwcp_runtime.expiry import Validity, validity_of
 
 
 def admin_of(secret: Object) -> AdminKeys:
@@ -72,6 +73,21 @@ def given_secret(
             "it must have the keys that cert-manager writes"
         )
     return data
+
+
+def certificates(snapshot: Snapshot, now_s: float) -> dict[tuple[str, str], Validity]:
+    """The certificates in the user's Secrets and in ours, by the name of their Secret and file."""
+    subject, held = snapshot.subject, dict(snapshot.given)
+    for name in map(subject.gateway_secret, ("ca", "tls", "client")):
+        if (own := snapshot.find(SECRET, name)) is not None:
+            held[name] = own
+    validities = {
+        (name, file): validity_of(pem, now_s, is_authority=file == secrets.AUTHORITY)
+        for name, secret in sorted(held.items())
+        for file, pem in sorted(secrets.data_of(secret).items())
+        if file in (secrets.CERTIFICATE, secrets.AUTHORITY)
+    }
+    return {place: validity for place, validity in validities.items() if validity is not None}
 
 
 def _key(text: bytes | None, where: str) -> Ed25519Signer:

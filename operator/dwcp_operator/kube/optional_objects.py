@@ -74,6 +74,8 @@ def _body(subject: Subject, kind: Kind, name: str) -> Object:
     if kind == CERTIFICATE:
         is_members = name == subject.name
         return certificates.members(subject) if is_members else certificates.gateways(subject)
+    if (kind, name) == (POD_MONITOR, subject.gateway_name):
+        return monitoring.gateway_monitor(subject)
     build = {
         POD_MONITOR: monitoring.pod_monitor,
         PROMETHEUS_RULE: monitoring.prometheus_rule,

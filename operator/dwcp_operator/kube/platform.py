@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets as random
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -118,6 +119,7 @@ class KubePlatform:
             orphans=snapshot.orphans,
             storage_size=_storage_size(snapshot),
             gateway=gateway_status(snapshot),
+            certificates=credentials.certificates(snapshot, time.time()),
         )
 
     async def read(self) -> bool:

@@ -172,6 +172,7 @@ def extra_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str
     gateway_tls = None if spec.gateway is None else spec.gateway.tls
     places = (
         (asked.pod_monitor, POD_MONITOR, subject.name),
+        (asked.pod_monitor and spec.gateway is not None, POD_MONITOR, subject.gateway_name),
         (asked.rules, PROMETHEUS_RULE, subject.name),
         (asked.dashboard, CONFIG_MAP, subject.dashboard_map),
         (_is_issued(spec.tls), CERTIFICATE, subject.name),

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp_operator.resource.fields import EMPTY, Label, Model, Unique, refuse
+from dwcp_operator.resource.fields import EMPTY, Label, Model, Time, Unique, refuse
 from dwcp_operator.resource.pods import Resources
 
 CLIENTS_MAX: Final = 16
@@ -155,6 +155,19 @@ class AccessStatus(Model):
     """The client's rights in words, such as "everything" or "read and write web/*"."""
     index: int
     """The log entry at which these rights took effect."""
+
+
+class CertificateStatus(Model):
+    """When a certificate in one of the cluster's Secrets expires."""
+
+    secret: str
+    """The name of the Secret."""
+    file: str
+    """tls.crt for the certificate and its chain, ca.crt for the authorities."""
+    expires: Time
+    """When it expires."""
+    renew_by: Time
+    """From this time on, its renewal is overdue, and the condition Degraded says so."""
 
 
 class GatewayStatus(Model):

@@ -21,6 +21,7 @@ from pydantic import (
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.access import (
     AccessStatus,
+    CertificateStatus,
     ClientAccess,
     Gateway,
     GatewayStatus,
@@ -498,6 +499,8 @@ class ClusterStatus(Model):
     """What clients may do according to the members, if spec.access is set."""
     gateway: GatewayStatus | None = None
     """The gateways."""
+    certificates: Annotated[tuple[CertificateStatus, ...], Field(strict=False)] = ()
+    """The certificates of the members and the gateways, unless the epoch records pin them."""
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()

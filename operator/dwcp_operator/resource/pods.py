@@ -133,7 +133,7 @@ class Monitoring(Model):
     """Objects for the Prometheus operator and Grafana, created if their API is installed."""
 
     pod_monitor: bool = False
-    """Create a PodMonitor, so that the Prometheus operator scrapes the members."""
+    """Create PodMonitors, so that the Prometheus operator scrapes the members and gateways."""
     rules: bool = False
     """Create a PrometheusRule with alerts."""
     dashboard: bool = False

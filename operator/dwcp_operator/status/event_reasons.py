@@ -31,6 +31,8 @@ class EventReason(StrEnum):
     GATEWAY_MADE = "GatewayMade"
     GATEWAY_REMOVED = "GatewayRemoved"
     CERTIFICATE_MADE = "CertificateMade"
+    CERTIFICATE_EXPIRING = "CertificateExpiring"
+    CERTIFICATE_INVALID = "CertificateInvalid"
     MEMBER_INVITED = "MemberInvited"
     MEMBERS_ORDERED = "MembersOrdered"
     MEMBER_REMOVED = "MemberRemoved"

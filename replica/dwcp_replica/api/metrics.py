@@ -14,6 +14,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from dwcp.wire.status import PeerView, StoreView
 from dwcp_replica.api.components import Component, ComponentCollector, ConsensusCollector
 from dwcp_replica.consensus.modes.reach import Link
+from dwcp_runtime.certificates import TlsMonitor
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 _FSYNC_BUCKETS_S: Final = (
@@ -53,6 +54,7 @@ class ReplicaMetrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
+        self.tls = TlsMonitor(self.registry)
         self.mode = "Internet"
         """The current mode."""
         self._make_progress()

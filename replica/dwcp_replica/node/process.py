@@ -146,7 +146,7 @@ class ReplicaProcess:
         """
         files, directory = self.config.client_tls_files, self._directory
         if files is not None:
-            return renewing_context(files)
+            return renewing_context(files, self.metrics.tls)
         if not self.config.client_tls:
             return None
         if directory is None:

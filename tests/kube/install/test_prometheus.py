@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from dwcp_operator.kube.objects import monitoring
+from dwcp_runtime.expiry import Validity
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.kube.subjects import subject
 from support.replica.ports import free_port
@@ -118,6 +119,34 @@ def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) 
     ]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
     whole = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": tests}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
+def test_the_certificate_alerts_come_in_time(tmp_path: Path) -> None:
+    """A gateway's certificate lasts an hour. That of another cluster has long expired."""
+    validity = Validity(0, 3600)
+    pod = 'namespace="shop",certificate="server",pod='
+    series = {
+        f'renew_by_timestamp_seconds{{{pod}"demo-gateway-5d8f-x2x4k"}}': validity.renew_by_s,
+        f'expiry_timestamp_seconds{{{pod}"demo-gateway-5d8f-x2x4k"}}': validity.end_s,
+        f'expiry_timestamp_seconds{{{pod}"demo-two-0"}}': 0,
+    }
+    expected = {"40m": (), "50m": ("Expiring",), "65m": ("Expiring", "Expired")}
+    checks = [
+        {
+            "expr": 'count by (alertname) (ALERTS{alertname=~".*Cert.*",alertstate="firing"})',
+            "eval_time": moment,
+            "exp_samples": [
+                {"labels": f'{{alertname="DWCPCertificate{name}"}}', "value": 1} for name in names
+            ],
+        }
+        for moment, names in expected.items()
+    ]
+    inputs = [{"series": f"dwcp_certificate_{k}", "values": f"{v}x70"} for k, v in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "evaluation_interval": "1m", "tests": [test]}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
     promtool("test", "rules", tmp_path / "test.yaml")
 

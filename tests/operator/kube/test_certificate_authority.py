@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,6 +20,7 @@ from dwcp_operator.kube.certificate_authority import (
     renewed,
 )
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.expiry import validity_of
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 HOSTS = ("demo-gateway.shop.svc", "localhost")
@@ -39,7 +41,7 @@ async def handshake(server: TlsFiles, user: TlsFiles | None, host: str) -> None:
         writer.close()
 
     listening = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=server.context())
-    trust = ssl.create_default_context(cafile=server.authority)
+    trust = ssl.create_default_context(cafile=(user or server).authority)
     if user is not None:
         trust.load_cert_chain(user.certificate, user.key)
     port = listening.sockets[0].getsockname()[1]
@@ -101,25 +103,39 @@ def test_a_damaged_or_mismatched_certificate_is_reissued(change: str) -> None:
     assert renewed(again, ca, "demo-gateway", hosts, NOW) is None
 
 
-async def test_after_the_authority_is_renewed_the_old_and_the_new_one_are_trusted(
-    tmp_path: Path,
+@pytest.mark.parametrize("days", [-20_000, -1, 61, 3300, 40_000])
+async def test_a_renewal_locks_nobody_out_whatever_the_clock_says(
+    tmp_path: Path, days: int
 ) -> None:
-    """Certificates from the old and the new authority are accepted by both sides."""
-    begin = NOW - AUTHORITY_VALID + AUTHORITY_RENEWED
-    old = authority(None, "shop/demo", begin)
-    user = old.issue("app", (), NOW)
-    assert authority(old, "shop/demo", NOW - timedelta(seconds=1)) is old
-    new = authority(old, "shop/demo", NOW)
-    assert new is not old
-    assert new.certificates[1:] == old.certificates
-    bundle = renewed(user, new, "app", (), NOW)
-    assert bundle is not None
-    assert bundle["tls.crt"] == user["tls.crt"], "only the bundle is another"
-    assert bundle["ca.crt"] == new.pem
-    gateway = write_files(new.issue("demo-gateway", HOSTS, NOW), tmp_path / "gateway")
-    await handshake(gateway, write_files(bundle, tmp_path / "user"), HOSTS[0])
-    last = authority(new, "shop/demo", NOW + AUTHORITY_VALID - AUTHORITY_RENEWED)
-    assert last.certificates[1:] == new.certificates[:1], "one whose time is over is dropped"
+    """Users with the files from before and after it can reach gateways with either."""
+    old, then = authority(None, "shop/demo", NOW), NOW + timedelta(days=days)
+    new = authority(old, "shop/demo", then)
+    assert (new is old) == (then < NOW + AUTHORITY_VALID - AUTHORITY_RENEWED)
+    files: dict[str, list[TlsFiles]] = {}
+    for name, hosts in (("gateway", HOSTS), ("user", ())):
+        before = old.issue(name, hosts, NOW)
+        after = renewed(before, new, name, hosts, then) or before
+        assert (after == before) == (days < 0)
+        files[name] = [
+            write_files(before, tmp_path / f"{name}-before"),
+            write_files(after, tmp_path / f"{name}-after"),
+        ]
+    for gateway, user in itertools.product(*files.values()):
+        await handshake(gateway, user, HOSTS[0])
+
+
+def test_thirty_years_of_renewals_never_cause_a_warning() -> None:
+    ca, data = authority(None, "shop/demo", NOW), None
+    for now in (NOW + timedelta(weeks=weeks) for weeks in range(30 * 52)):
+        ca = authority(ca, "shop/demo", now)
+        data = renewed(data, ca, "app", (), now) or data
+        assert data is not None
+        for file in ("tls.crt", "ca.crt"):
+            validity = validity_of(data[file], now.timestamp())
+            assert validity is not None
+            assert (now + timedelta(weeks=1)).timestamp() < validity.renew_by_s
+    assert data is not None
+    assert data["ca.crt"].count(b"BEGIN") == 1
 
 
 def test_a_stored_authority_is_loaded_and_a_damaged_one_is_refused() -> None:

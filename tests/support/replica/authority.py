@@ -40,12 +40,13 @@ class Authority:
         )
         (path / "ca.crt").write_bytes(self.certificate.public_bytes(serialization.Encoding.PEM))
 
-    def issue(self, name: str, host: str = "127.0.0.1") -> TlsFiles:
+    def issue(self, name: str, host: str = "127.0.0.1", days: float = 1) -> TlsFiles:
+        """Write a key, and a certificate that expires in `days`, which may be negative."""
         key = ec.generate_private_key(ec.SECP256R1())
         alternative = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(host))])
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         certificate = (
-            self._builder(subject, key)
+            self._builder(subject, key, days)
             .issuer_name(self.certificate.subject)
             .add_extension(alternative, critical=False)
             .add_extension(
@@ -66,7 +67,9 @@ class Authority:
         return files
 
     @staticmethod
-    def _builder(subject: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
+    def _builder(
+        subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float = 1
+    ) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         return (
             x509.CertificateBuilder()
@@ -74,7 +77,7 @@ class Authority:
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - timedelta(days=1))
-            .not_valid_after(now + timedelta(days=1))
+            .not_valid_after(now + timedelta(days=days))
             .add_extension(
                 x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
             )

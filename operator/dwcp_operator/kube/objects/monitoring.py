@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from dwcp.wire.status import CLOCK_SKEW_S
+from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
@@ -76,6 +77,20 @@ def pod_monitor(subject: Subject) -> Object:
     }
 
 
+def gateway_monitor(subject: Subject) -> Object:
+    """The PodMonitor for the gateways. It uses the probes' port, which needs no certificate."""
+    endpoint = {"port": "probes", "path": "/metrics", "interval": SCRAPE_INTERVAL}
+    return {
+        "apiVersion": API_VERSION,
+        "kind": "PodMonitor",
+        "metadata": subject.metadata(subject.gateway_name),
+        "spec": {
+            "selector": {"matchLabels": gateway.selector(subject)},
+            "podMetricsEndpoints": [endpoint],
+        },
+    }
+
+
 def _endpoint(subject: Subject) -> Object:
     """The scrape endpoint. A member's self-signed certificate is not verified."""
     endpoint: Object = {"port": "client", "path": "/metrics", "interval": SCRAPE_INTERVAL}
@@ -100,6 +115,7 @@ def prometheus_rule(subject: Subject) -> Object:
                         _clock_alert(subject),
                         _internal_alert(subject),
                         _backup_alert(subject),
+                        *_certificate_alerts(subject),
                     ],
                 }
             ]
@@ -238,6 +254,44 @@ def _backup_alert(subject: Subject) -> Object:
         "warning",
         f"{subject.namespace}/{subject.name}: the last good backup of "
         "{{ $labels.backup }} is too old.",
+    )
+
+
+def _certificate_alerts(subject: Subject) -> Iterator[Object]:
+    """Servers report the certificates that they use, and the operator those in the Secrets."""
+    where, namespace = f"{subject.namespace}/{subject.name}", subject.namespace
+    pods = f'namespace="{namespace}",pod=~"{subject.name}-([0-9]+|gateway-[^-]+-[^-]+)"'
+    secrets = f'certificate_namespace="{namespace}",certificate_cluster="{subject.name}"'
+    which = "{{ $labels.certificate }}{{ $labels.secret }}"
+
+    def has_passed(moment: str) -> str:
+        name = f"certificate_{moment}_timestamp_seconds"
+        return (
+            f"min by (certificate) (dwcp_{name}{{{pods}}}) < time() or "
+            f"min by (secret, file) (dwcp_operator_{name}{{{secrets}}}) < time()"
+        )
+
+    yield _alert(
+        "DWCPCertificateExpiring",
+        has_passed("renew_by"),
+        "1m",
+        "warning",
+        f"{where}: the certificate {which} has not been renewed in time.",
+    )
+    yield _alert(
+        "DWCPCertificateExpired",
+        has_passed("expiry"),
+        "1m",
+        "critical",
+        f"{where}: the certificate {which} has expired, so clients cannot connect.",
+    )
+    failures = f'dwcp_tls_handshakes_failed_total{{{pods},reason="client-certificate-expired"}}'
+    yield _alert(
+        "DWCPClientCertificateExpired",
+        f"sum(increase({failures}[15m])) > 0",
+        "0m",
+        "warning",
+        f"{where}: a gateway refuses a client whose certificate has expired.",
     )
 
 

@@ -238,7 +238,7 @@ spec:
             - name: https
               containerPort: 8090
           readinessProbe:
-            httpGet: {path: /console/, port: https, scheme: HTTPS}
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
           resources:
@@ -381,3 +381,55 @@ spec:
   podMetricsEndpoints:
     - port: http
       path: /metrics
+---
+# Source: dwcp-operator/templates/podmonitor.yaml
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: trial-console
+  namespace: somewhere
+  labels:
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/instance: trial
+    app.kubernetes.io/component: operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: "dwcp-operator-0.1.0"
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dwcp-console
+      app.kubernetes.io/instance: trial
+  podMetricsEndpoints:
+    - port: https
+      path: /metrics
+      scheme: https
+      # The metrics must arrive also when the certificate has expired.
+      tlsConfig: {insecureSkipVerify: true}
+---
+# Source: dwcp-operator/templates/podmonitor.yaml
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: trial-console
+  namespace: somewhere
+  labels:
+    app.kubernetes.io/name: dwcp-operator
+    app.kubernetes.io/instance: trial
+    app.kubernetes.io/component: operator
+    app.kubernetes.io/part-of: dwcp
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: "dwcp-operator-0.1.0"
+spec:
+  groups:
+    - name: dwcp.somewhere.trial-console
+      rules:
+        - alert: DWCPCertificateExpiring
+          expr: dwcp_certificate_renew_by_timestamp_seconds{job="somewhere/trial-console"} < time()
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: The certificate of the web console expires soon, or has expired.
+            runbook: docs/how-to/alerts.md#dwcpcertificateexpiring

@@ -51,6 +51,8 @@ def test_every_metric_in_a_query_exists() -> None:
 def test_every_query_is_about_this_cluster() -> None:
     rules = alerts()
     assert 'backup_namespace="shop",backup_cluster="demo"' in rules.pop("DWCPBackupTooOld")["expr"]
+    for name in [name for name in rules if "Certificate" in name]:
+        assert 'namespace="shop",pod=~"demo-([0-9]+|gateway-' in rules.pop(name)["expr"]
     for text in [rule["expr"] for rule in rules.values()] + queries():
         assert 'namespace="shop",pod=~"demo-[0-9]+"' in text
         assert text.count("{") == text.count("}") > 0
@@ -94,3 +96,9 @@ def test_metrics_are_scraped_over_tls_where_members_speak_it() -> None:
 def test_every_alert_has_a_section_that_says_what_to_do() -> None:
     page = (Path(__file__).parents[4] / "docs" / "how-to" / "alerts.md").read_text()
     assert [line[3:] for line in page.splitlines() if line[:3] == "## "] == list(alerts())
+
+
+def test_the_gateways_are_scraped_without_a_certificate() -> None:
+    spec = monitoring.gateway_monitor(subject(gateway={}))["spec"]
+    assert spec["selector"]["matchLabels"] == {"dwcp.dev/gateway": "demo"}
+    assert spec["podMetricsEndpoints"][0]["port"] == "probes"

@@ -1,0 +1,38 @@
+"""The status of a cluster's certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from dwcp_operator.resource.access import CertificateStatus
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.event_reasons import EventReason
+from dwcp_runtime.expiry import Validity, time_text
+
+Certificates = Mapping[tuple[str, str], Validity]
+"""Certificates by the name of their Secret and file."""
+
+
+def certificate_status(certificates: Certificates) -> tuple[CertificateStatus, ...]:
+    """When each certificate expires."""
+    return tuple(
+        CertificateStatus(
+            secret=secret,
+            file=file,
+            expires=time_text(validity.end_s),
+            renew_by=time_text(validity.renew_by_s),
+        )
+        for (secret, file), validity in certificates.items()
+    )
+
+
+def certificate_concerns(certificates: Certificates, now_s: float) -> Iterator[Concern]:
+    """The certificates that are invalid or overdue for renewal, the first to expire first."""
+    for (secret, file), validity in sorted(certificates.items(), key=lambda one: one[1].end_s):
+        name = f"{file} in the Secret {secret}"
+        if (problem := validity.problem(now_s)) is not None:
+            message = f"{name} {problem}, so clients cannot connect: renew it, or check the clock"
+            yield Concern(EventReason.CERTIFICATE_INVALID, "Certificate invalid", message)
+        elif now_s >= validity.renew_by_s:
+            message = f"{name} expires at {time_text(validity.end_s)}: renew it"
+            yield Concern(EventReason.CERTIFICATE_EXPIRING, "Certificate expires soon", message)
