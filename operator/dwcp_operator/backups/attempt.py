@@ -72,6 +72,7 @@ class Attempt:
         self._catalog = catalog
         self._warn = warn
         self._file = scratch / "download"
+        self._record = self._genesis
         self._stored_index = 0
         self._warnings: list[str] = []
 
@@ -79,7 +80,7 @@ class Attempt:
     def _permit(self) -> bytes:
         if self._permit_file is not None:
             return self._permit_file.read_bytes()
-        return download.make_permit(self._genesis, load_admin_key(self._data_dir))
+        return download.make_permit(self._genesis, load_admin_key(self._data_dir, self._record))
 
     def run(
         self,
@@ -213,7 +214,8 @@ class Attempt:
                 )
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
-            record, folder = records.current, self._file.parent
+            record = self._record = records.current
+            folder = self._file.parent
             try:
                 files = await download.download_documents(
                     http, record, self._permit, folder, self._trust

@@ -115,6 +115,7 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Loc
         "the old key to be erased",
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],
     )
+    assert shared.status()["adminKey"]["foreignChanges"] == []
     assert f"is not a member of epoch {epoch + 2}" in shared.refused("admin rotate-key", "nobody")
 
 
@@ -150,6 +151,9 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
 
     cluster.here("admin replace", "quickstart-1")  # the new member starts from the genesis
     cluster.here("backup create", "--to", str(tmp_path))
+    # A supervisor that is killed just after the epoch has begun leaves both keys behind.
+    shutil.copy(cluster.root / "admin.key", stolen / "admin.next.key")
+    thief.here("backup create", "--to", str(stolen))
     anchor.write_text(cluster.here("admin anchor"))
     cluster.here("verify-chain", "--anchor", str(anchor))
     assert len(cluster.status()["adminKey"]["foreignChanges"]) == 1
