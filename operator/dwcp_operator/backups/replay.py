@@ -106,7 +106,7 @@ class Replay:
         # The state is not encrypted. Its file has no name, so not even a crash leaves it behind.
         with TemporaryDirectory() as scratch:
             records = LmdbRecords(Path(scratch))
-        weakref.finalize(self, records.close, sync=False)
+        weakref.finalize(self, records.close)
         jump = first_revision if starts_cluster else lambda revision: revision + 1
         self.importer = Importer(records, Ed25519Verifier(), machine, jump)
         self._skips_documents = False
