@@ -11,6 +11,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Any, Final
 
@@ -28,6 +29,7 @@ from dwcp.crdt import (
     Transaction,
     conflicts,
 )
+from dwcp.crdt.graph import FORGOTTEN, Graph
 from dwcp.crdt.objects import MapObject, SequenceObject
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
@@ -35,6 +37,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import PutRequest, RangeRequest
 from dwcp_gateway.backend import Backend
 
+TOO_OLD: Final = "your version of the document is too old"
 VERSIONS_MAX: Final = 200
 """Versions of a document that edits may still refer to."""
 SYNC_MS: Final = 5_000
@@ -138,6 +141,27 @@ def _key_of(name: str) -> bytes:
     return f"documents/{name}".encode()
 
 
+@dataclass(frozen=True, slots=True)
+class _Seen:
+    """A text's visible elements in one version, with the numbering of that time."""
+
+    runs: Runs
+    sequence: ElementSequence
+    graph: Graph
+
+    def now(self, elements: list[int], sequence: ElementSequence, graph: Graph) -> list[int]:
+        """The current numbers of these elements, which a compaction changes. Raises Refused."""
+        if graph is self.graph:
+            return elements
+        numbers = []
+        for operation, offset in map(self.sequence.name, elements):
+            number = graph.numbers.get(self.graph.hashes[operation], FORGOTTEN)
+            if offset >= sequence.count_of(number):
+                raise errors.Refused(Code.OUT_OF_RANGE, TOO_OLD)
+            numbers.append(sequence.element(number, offset))
+        return numbers
+
+
 class OpenDocument:
     """One replica, and the latest versions that windows may have seen."""
 
@@ -148,7 +172,9 @@ class OpenDocument:
         self._heads: list[bytes] | None = None
         self._generation = doc.document.generation
         self._version = time.time_ns() // 1_000_000  # above those from before a restart
-        self._texts: OrderedDict[int, dict[Path, Runs]] = OrderedDict()
+        self._first = self._version
+        """The first version since the document's elements were last numbered."""
+        self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """JSON of the current version, and of each later one that the reader may see."""
@@ -186,16 +212,18 @@ class OpenDocument:
 
     def _splice(self, transaction: Transaction, edit: Splice) -> None:
         texts = self._texts.get(edit.version)
-        if texts is None or self._doc.document.generation != self._generation:
-            raise errors.Refused(Code.OUT_OF_RANGE, "your version of the document is too old")
+        if texts is None:
+            raise errors.Refused(Code.OUT_OF_RANGE, TOO_OLD)
         text = self._doc.document.find(edit.path, "text")
-        seen = list(_elements(texts.get(edit.path, ())))
+        then = texts.get(edit.path)
+        seen = [] if then is None else list(_elements(then.runs))
         if edit.at + edit.remove > len(seen):
             raise errors.Refused(Code.INVALID_ARGUMENT, "the edit is outside the text")
         at = 0
-        if isinstance(text, SequenceObject):
-            at = _after(text.elements, seen[edit.at - 1]) if edit.at else 0
-            gone = seen[edit.at : edit.at + edit.remove]
+        if isinstance(text, SequenceObject) and then is not None:
+            touched = seen[max(0, edit.at - 1) : edit.at + edit.remove]
+            gone = then.now(touched, text.elements, self._doc.document.graph)
+            at = _after(text.elements, gone.pop(0)) if edit.at else 0
             for position, count in _current_spans(text.elements, gone):
                 transaction.delete(edit.path, position, count)
         transaction.insert(edit.path, at, edit.insert)
@@ -203,14 +231,19 @@ class OpenDocument:
     def _record_version(self) -> int:
         """Number the current version, and remember the elements of its texts."""
         heads, generation = self._doc.heads, self._doc.document.generation
-        if generation != self._generation:  # its elements have new numbers
-            self._texts.clear()
+        if generation != self._generation:  # each older one would keep a copy in memory
+            self._texts = OrderedDict(
+                item for item in self._texts.items() if item[0] >= self._first
+            )
+            self._first = self._version + 1
         if (heads, generation) != (self._heads, self._generation):
             self._heads, self._generation = heads, generation
             self._version += 1
-            root = self._doc.document.state.root
+            root, graph = self._doc.document.state.root, self._doc.document.graph
             self._texts[self._version] = {
-                path: tuple(value.elements.runs(0, len(value.elements)))
+                path: _Seen(
+                    tuple(value.elements.runs(0, len(value.elements))), value.elements, graph
+                )
                 for path, value in _objects((), root)
                 if isinstance(value, SequenceObject) and len(value.elements)
             }

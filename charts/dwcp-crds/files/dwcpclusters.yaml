@@ -571,8 +571,8 @@ spec:
                                 minimum: -1000
                   keepEditsDays:
                     description: 'Delete edits after this many days, and keep only the resulting document.
-                      Clients that were offline for longer repeat their edits on the current version.
-                      Absent: never.'
+                      Members do that earlier if a document has many edits. Later edits still merge. Absent:
+                      7.'
                     type: integer
                     maximum: 3650
                     minimum: 1

@@ -36,6 +36,7 @@ MAY_BE_SAVED: Final = "If the edit was saved, the next command sends it: see `dw
 TOKEN_S: Final = 3600
 LOCK_RETRY_S: Final = 0.05
 SYNC_S_MAX: Final = 3.0
+CLEARED_AT_ONCE: Final = 1000
 
 Edit = Callable[[Transaction], None]
 
@@ -84,6 +85,7 @@ def get(
 @click.option("--discard", "discards", multiple=True, metavar="PATH=JSON")
 @click.option("--increment", "increments", multiple=True, metavar="PATH=NUMBER")
 @click.option("--remove", "removes", multiple=True, metavar="PATH", help="Remove a key of a map.")
+@click.option("--clear", is_flag=True, help="Remove all content first, to free its space.")
 @click.option("--offline", is_flag=True, help="Save locally; the next command sends it.")
 @options
 @RESULT
@@ -91,6 +93,7 @@ def get(
 def edit(
     name: str,
     *,
+    clear: bool,
     offline: bool,
     data_dir: Path,
     timeout_s: float,
@@ -102,7 +105,7 @@ def edit(
     PATH is keys joined by "/". Prints "safe" when f+1 members hold it durably, or "local".
     """
     steps = _edits(edits)
-    if not steps:
+    if not steps and not clear:
         raise click.UsageError("nothing to do: give --set, --append, ... (`dwcp doc edit --help`)")
 
     async def run(client: Client) -> None:
@@ -110,6 +113,11 @@ def edit(
         if not offline:  # edit the newest text, if available
             with suppress(errors.TimedOut):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
+        keys = list(document.document.state.root.children) if clear else []
+        for at in range(0, len(keys), CLEARED_AT_ONCE):
+            with document.edit() as transaction:
+                for key in keys[at : at + CLEARED_AT_ONCE]:
+                    transaction.remove(key)
         with document.edit() as transaction:
             for one in steps:
                 one(transaction)

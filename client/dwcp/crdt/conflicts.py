@@ -11,7 +11,6 @@ document's total order, which is the same on every replica.
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
@@ -22,7 +21,6 @@ from dwcp.crdt.meter import Meter
 from dwcp.crdt.objects import MapObject, Object, Register
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import Value, check_value, plain
-from dwcp.wire.documents.operations import Assign, decode_operation_body
 
 Path = tuple[str, ...]
 RegisterKind = Literal["lww", "mv"]
@@ -38,8 +36,6 @@ FALLBACK_ERRORS: Final = (
 
 The conflict then shows the last write, and the failure is counted.
 """
-BASE_VALUES_MAX: Final = 1024
-"""A conflict of more values has no base. Finding it takes memory for each pair of values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,10 +197,9 @@ class Strategies:
 
 def conflicts(document: Document) -> Iterator[Conflict]:
     """Find all registers with concurrent values, sorted by path."""
-    writes = _Writes(document)
     for path, item in _objects((), document.state.root):
         if isinstance(item, Register) and len(item.writes) > 1:
-            yield _conflict(document, path, item, writes)
+            yield _conflict(document, path, item)
 
 
 def conflict_at(document: Document, path: Path) -> Conflict | None:
@@ -213,7 +208,7 @@ def conflict_at(document: Document, path: Path) -> Conflict | None:
     for kind in kinds:
         register = document.find(path, kind)
         if isinstance(register, Register) and len(register.writes) > 1:
-            return _conflict(document, path, register, _Writes(document))
+            return _conflict(document, path, register)
     return None
 
 
@@ -234,60 +229,12 @@ def _objects(path: Path, place: MapObject) -> Iterator[tuple[Path, Object]]:
                 yield (*path, key), child
 
 
-def _conflict(document: Document, path: Path, register: Register, writes: _Writes) -> Conflict:
+def _conflict(document: Document, path: Path, register: Register) -> Conflict:
     graph = document.graph
     candidates = []
     for number, value in register.ordered():
         lamport, author, name = graph.order(number)
         candidates.append(Candidate(plain(value), author, name, lamport))
-    base = writes.base(path, register) if len(candidates) <= BASE_VALUES_MAX else None
+    replaced = register.base()
+    base = None if replaced is None else plain(register.history[replaced][0])
     return Conflict(document.name, path, tuple(candidates), base, register.kind)
-
-
-class _Writes:
-    """What operations wrote to registers. Each operation is decoded once, when it is needed."""
-
-    def __init__(self, document: Document) -> None:
-        self._document = document
-        self._known: dict[int, dict[Path, tuple[Value, set[int]]]] = {}
-
-    def base(self, path: Path, register: Register) -> Value:
-        """The newest value that all candidates replaced. None if there is none, or it was deleted.
-
-        The search goes back in time from all candidates at once. It notes for each write which
-        candidates replaced it, directly or indirectly, as one bit for each.
-        """
-        graph = self._document.graph
-        own = {number: 1 << at for at, number in enumerate(register.writes)}
-        everyone = (1 << len(own)) - 1
-        replacers = dict.fromkeys(own, 0)
-        queue = sorted((-graph.order(number)[0], number) for number in own)
-        bases: list[int] = []
-        while queue and not (bases and -queue[0][0] < graph.order(bases[0])[0]):
-            _, number = heapq.heappop(queue)
-            bits = replacers.pop(number)
-            if (written := self._of(number).get(path)) is None:
-                continue
-            if bits == everyone:
-                bases.append(number)
-            for replaced in written[1]:
-                if replaced not in replacers:
-                    heapq.heappush(queue, (-graph.order(replaced)[0], replaced))
-                replacers[replaced] = replacers.get(replaced, 0) | bits | own.get(number, 0)
-        return plain(self._of(max(bases, key=graph.order))[path][0]) if bases else None
-
-    def _of(self, number: int) -> dict[Path, tuple[Value, set[int]]]:
-        """An operation's last value for each path, and the operations that it replaced there."""
-        if number in self._known:
-            return self._known[number]
-        writes = self._known[number] = {}
-        graph = self._document.graph
-        if (operation := self._document.operation(graph.hashes[number])) is not None:
-            body = decode_operation_body(operation.body)
-            names = [graph.numbers[name] for name in (*body.heads, *body.names)]
-            for edit in body.edits:
-                if isinstance(edit, Assign):
-                    _, replaced = writes.get(edit.path) or (None, set())
-                    replaced.update(names[k - 1] for k in edit.over if k)
-                    writes[edit.path] = edit.value, replaced
-        return writes

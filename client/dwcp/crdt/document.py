@@ -5,6 +5,10 @@ anybody, in any order and any number of times. Whether an operation is valid dep
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
 operations. This module uses no clock and no random numbers.
 
+An image can replace any part of the history that contains its own predecessors. An operation that
+the image does not cover merges on top of it, however old the version that it was made on. For that,
+a check that needs a forgotten operation is left out: no image makes a valid operation invalid.
+
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. Nothing of it stays, and it is not tried again until the document is next loaded.
 """
@@ -12,7 +16,8 @@ that operation. Nothing of it stays, and it is not tried again until the documen
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol
@@ -20,10 +25,10 @@ from typing import Final, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
+from dwcp.crdt.coverage import dot_of, dots_in, session_of, stamp_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
-from dwcp.crdt.frontier import divide, follows
-from dwcp.crdt.graph import Graph, Links
-from dwcp.crdt.image import decode_image, encode_image
+from dwcp.crdt.graph import FORGOTTEN, Graph, Links
+from dwcp.crdt.image import content_bytes, decode_image, encode_image
 from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.crdt.objects import Object, Orders
 from dwcp.crdt.pending_operations import PendingOperations
@@ -31,6 +36,7 @@ from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
+    DOT_BYTES,
     MAX_HEADS,
     DocumentName,
     Kind,
@@ -46,6 +52,9 @@ from dwcp.wire.signing import PublicKey, Signer, Verifier
 
 Outcome = Literal["applied", "known", "held", "refused"]
 FAILED_MAX: Final = 1024
+OPERATION_BYTES: Final = 1024
+DOCUMENT_BYTES: Final = 4096
+"""About what an operation takes in memory besides its body, and what an empty document takes."""
 
 
 class Authors(Protocol):
@@ -61,12 +70,17 @@ class Rules:
     """What a document needs to validate operations.
 
     After an internal error, `on_failure` gets the document name, operation hash and error.
+
+    New operations belong to `session`, a number below 2**48, and take their stamps from `now_ms`.
+    Two replicas that edit with one key need different sessions (see `coverage`).
     """
 
     genesis: bytes
     verifier: Verifier
     authors: Authors
     on_failure: Callable[[str, bytes, Exception], None] = lambda _name, _hash, _error: None
+    session: int = 0
+    now_ms: Callable[[], int] = lambda: 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +120,7 @@ _decode_dump: Callable[[bytes], Dump] = decoder_of(Dump)
 class ImageInput:
     """The input for a new image: the last image, and the operations from there to a frontier.
 
-    It can be used on any thread.
+    These are in their total order. The input can be used on any thread.
     """
 
     name: str
@@ -116,13 +130,22 @@ class ImageInput:
 
     def image(self) -> bytes:
         """Compute the image at the frontier. All replicas get the same bytes. Raises Refused."""
-        scratch = Document(self.name, self.rules)
-        return scratch.build_image(self.last, sorted(self.operations, key=_order))
+        return Document(self.name, self.rules).build_image(self.last, self.operations)
 
 
-def _order(operation: Operation) -> tuple[int, bytes, bytes]:
-    """The same total order as Graph.order. Every replica sorts operations alike."""
-    return decode_operation_header(operation.body).lamport, operation.author, operation.hash()
+class _Unseen:
+    """The operations here that the author of one operation had not seen."""
+
+    def __init__(self, graph: Graph, number: int, body: OperationHeader) -> None:
+        self._graph = graph
+        self._concurrent = frozenset(graph.beyond((number,)))
+        self._stamps = {session_of(dot): stamp_of(dot) for dot in sorted(dots_in(body))}
+
+    def __contains__(self, number: object) -> bool:
+        if not isinstance(number, int) or number >= self._graph.floor:
+            return number in self._concurrent
+        dot = self._graph.dots[number]
+        return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
 
 class Refused(Exception):  # noqa: N818 - the name says what happened
@@ -150,6 +173,8 @@ class Document:
         self._evicted: dict[bytes, None] = {}
         self._editing = False
         self.generation = 0
+        self.image_bytes = self.operations_bytes = 0
+        """About how much memory the image and the operations after it take."""
 
     # reading
 
@@ -177,6 +202,30 @@ class Document:
         item = self._state.find((path,) if isinstance(path, str) else path, kind)
         return item if item is not None and item.present else None
 
+    @property
+    def compactions(self) -> int:
+        """The number of the document's image, or 0 without one."""
+        return self.graph.compactions
+
+    @property
+    def size_bytes(self) -> int:
+        """About how much memory the document takes. It takes less on disk."""
+        held_bytes = self.held.size_bytes + OPERATION_BYTES * len(self.held)
+        return DOCUMENT_BYTES + self.image_bytes + self.operations_bytes + held_bytes
+
+    def has(self, operation: Operation) -> bool:
+        """True if the operation was applied here, or the image covers it."""
+        return operation.hash() in self.graph or self._covers(operation)
+
+    def _covers(self, operation: Operation) -> bool:
+        if self._image is None:
+            return False
+        try:
+            header = decode_operation_header(operation.body)
+        except (msgspec.DecodeError, RecursionError):
+            return False
+        return self.graph.coverage.covers(dot_of(operation.author, header))
+
     def operation(self, name: bytes) -> Operation | None:
         """Return an applied operation, or None if it is unknown or deleted."""
         number = self.graph.numbers.get(name, -1)
@@ -194,7 +243,7 @@ class Document:
         """Validate an operation and apply it, or keep it until its predecessors arrive."""
         assert not self._editing, "finish the transaction first"
         name = operation.hash()
-        if name in self.graph or name in self.held:
+        if name in self.graph or name in self.held or self._covers(operation):
             return Received("known")
         try:
             body = self._read(operation)
@@ -233,6 +282,8 @@ class Document:
         # All documents share one signing scope, so an edit could be replayed in another one.
         if body.document != self.name:
             raise Refused("document", f"an operation of {body.document!r} for {self.name!r}")
+        if len(body.dots) != DOT_BYTES * (len(body.heads) + len(body.names)):
+            raise Refused("malformed", "each predecessor needs one dot")
         return body
 
     def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
@@ -250,12 +301,27 @@ class Document:
         return self._missing(body)
 
     def _missing(self, body: OperationHeader) -> bytes | None:
-        """The first predecessor that is not here."""
-        numbers = self.graph.numbers
-        for name in (*body.heads, *body.names):
-            if name not in numbers:
+        """The first predecessor that has not arrived."""
+        numbers, coverage = self.graph.numbers, self.graph.coverage
+        for at, name in enumerate((*body.heads, *body.names)):
+            start = at * DOT_BYTES
+            if name not in numbers and not coverage.covers(body.dots[start : start + DOT_BYTES]):
                 return name
         return None
+
+    def _predecessors(self, body: OperationHeader) -> list[int]:
+        """The numbers of an operation's predecessors, of which none is missing. Raises Refused."""
+        graph, numbers = self.graph, []
+        for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
+            number = graph.numbers.get(name)
+            if number is None or graph.dots[number] != dot:
+                # A false dot that is covered must count as forgotten even here, where we know
+                # better. A replica that lacks the operation could not tell, and would differ.
+                if not graph.coverage.covers(dot):
+                    raise Refused("links", "a dot is not that of its predecessor")
+                number = FORGOTTEN
+            numbers.append(number)
+        return numbers
 
     def _hold(self, name: bytes, operation: Operation, reason: bytes | int) -> Received:
         if not self.held.add(name, operation, reason):
@@ -307,45 +373,54 @@ class Document:
 
     def _merge(self, name: bytes, operation: Operation, body: OperationBody) -> None:
         """Validate and apply an operation. All predecessors must be here."""
-        numbers = [self.graph.numbers[parent] for parent in (*body.heads, *body.names)]
+        numbers = self._predecessors(body)
         links = self._check_links(operation.author, body, numbers)
-        # Members that have deleted the history cannot merge an operation that is concurrent with
-        # it, so none may (documents.md, Deleting old edits).
-        if not follows(self.graph, numbers):
-            raise Refused("rebase", "it does not follow the agreed frontier: make it again")
         names = [len(self.graph), *numbers]
         try:
             # All edits are checked before the first is applied, so a refusal changes nothing.
             self._state.check(body.edits, names)
         except (BadEdit, BadValue) as error:
             raise Refused("edit", str(error)) from None
-        number = self._record(name, operation, numbers, links)
-        self._state.apply(body.edits, names, lambda: frozenset(self.graph.beyond((number,))))
+        number = self._record(name, operation, body, numbers, links)
+        self._state.apply(body.edits, names, lambda: _Unseen(self.graph, number, body))
 
     def _check_links(self, author: bytes, body: OperationBody, numbers: Sequence[int]) -> Links:
         """Check that counter, lamport and epoch follow from the predecessors."""
-        parents = [self.graph.links(number) for number in numbers]
+        graph = self.graph
+        parents = [graph.links(number) for number in numbers if number != FORGOTTEN]
         lamport = 1 + max((parent.lamport for parent in parents), default=0)
-        counter = 1
-        if body.previous > len(parents):
+        if len(parents) < len(numbers):
+            lamport = max(lamport, min(body.lamport, graph.image_lamport + 1))
+        if body.previous > len(numbers):
             raise Refused("links", "`previous` refers to no operation")
-        if body.previous:
-            own = parents[body.previous - 1]
+        counter = body.counter if body.previous else 1
+        if body.previous and numbers[body.previous - 1] != FORGOTTEN:
+            own = graph.links(numbers[body.previous - 1])
             if own.author != author:
                 raise Refused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # With an invented Lamport time, an author would win every conflict.
-        if (body.lamport, body.counter) != (lamport, counter):
+        # With an invented Lamport time, an author would win every conflict. After a compaction,
+        # an honest author may have counted from a forgotten operation, so only our result counts.
+        if body.counter != counter or (body.lamport != lamport and self._image is None):
             raise Refused("links", f"lamport must be {lamport}, and counter {counter}")
         # Otherwise a removed client could go on editing the newest version in its old epoch.
         if any(parent.epoch > body.epoch for parent in parents):
             raise Refused("links", f"epoch {body.epoch} is older than that of a predecessor")
-        return Links(author, counter, lamport, body.epoch)
+        return Links(author, counter, lamport, body.epoch, dot_of(author, body))
 
     def _record(
-        self, name: bytes, operation: Operation, numbers: Sequence[int], links: Links
+        self,
+        name: bytes,
+        operation: Operation,
+        body: OperationBody,
+        numbers: Sequence[int],
+        links: Links,
     ) -> int:
-        number = self.graph.add(name, tuple(dict.fromkeys(numbers)), links)
+        parents = tuple(number for number in dict.fromkeys(numbers) if number != FORGOTTEN)
+        number = self.graph.add(name, parents, links)
+        self.operations_bytes += (
+            OPERATION_BYTES + 2 * len(operation.body) + content_bytes(body.edits)
+        )
         self._operations.append(operation)
         return number
 
@@ -392,14 +467,15 @@ class Document:
             self._commit(transaction, signer, epoch)
 
     def _commit(self, transaction: Transaction, signer: Signer, epoch: int) -> Operation:
-        body = transaction._body(self.name, signer.public_key, epoch)
+        rules = self._rules
+        body = transaction._body(self.name, signer.public_key, epoch, rules.session, rules.now_ms())
         encoded = msgspec.msgpack.encode(body)
         sig = signer.sign(operation_signing_bytes(self._rules.genesis, encoded))
         operation = Operation(signer.public_key, encoded, sig)
         self._check_size(operation)
-        numbers = [self.graph.numbers[parent] for parent in (*body.heads, *body.names)]
+        numbers = self._predecessors(body)
         links = self._check_links(signer.public_key, body, numbers)
-        self._record(operation.hash(), operation, numbers, links)
+        self._record(operation.hash(), operation, body, numbers, links)
         return operation
 
     @staticmethod
@@ -413,34 +489,27 @@ class Document:
 
     # garbage collection and storage
 
+    def numbers_below(self, frontier: Collection[bytes]) -> list[int]:
+        """The operations after the image that a frontier includes, in ascending order.
+
+        Raises Refused("unknown") if part of the frontier has not arrived yet.
+        """
+        graph = self.graph
+        if missing := [name for name in frontier if name not in graph]:
+            raise Refused("unknown", f"{len(missing)} operations of the frontier are not here yet")
+        return graph.beyond((), [graph.numbers[name] for name in frontier])
+
     def image_input(self, frontier: Collection[bytes]) -> ImageInput:
-        """Collect the input for an image at a frontier. Raises Refused like `collect`."""
-        below = divide(self.graph, self._frontier_numbers(frontier)).below
+        """Collect the input for the next image. Raises Refused like `numbers_below`."""
+        below = sorted(self.numbers_below(frontier), key=self.graph.order)
         return ImageInput(self.name, self._rules, self._image, tuple(self.operations(below)))
 
-    def collect(self, frontier: Collection[bytes], image: bytes | None = None) -> list[Operation]:
-        """Delete the operations below an agreed frontier and keep an image in their place.
+    def collect(self, frontier: Collection[bytes]) -> None:
+        """Replace the operations up to a frontier by the next image. Raises Refused.
 
-        Returns the operations that are stranded. Their authors have to make them again (`rebase`).
-        Pass `image` if it was already computed from `image_input`.
-
-        Raises Refused, without any change: "unknown" if part of the frontier has not arrived yet,
-        and "frontier" if the frontier does not follow the last one.
+        Replicas that have the same image and the same operations show the same document.
         """
-        assert not self._editing, "finish the transaction first"
-        numbers = self._frontier_numbers(frontier)
-        if set(numbers) == set(self.graph.frontier):
-            return []
-        division = divide(self.graph, numbers)
-        above = list(self.operations(division.above))
-        stranded = list(self.operations(division.stranded))
-        new_image = self.image_input(frontier).image() if image is None else image
-        names = sorted(frontier)
-        self._image = new_image
-        self._rebuild(())
-        assert names == self.heads, "a frontier is the heads of its past"
-        self._rebuild(above)
-        return stranded
+        self.adopt(self.image_input(frontier).image())
 
     def restored_image(self) -> tuple[bytes, bytes]:
         """The head and the image with which this document starts in a restored cluster.
@@ -448,29 +517,31 @@ class Document:
         Signatures are valid in one cluster only, so the image replaces all operations. Raises
         Refused.
         """
-        whole = ImageInput(self.name, self._rules, self._image, tuple(self._operations))
-        graph, state = decode_image(whole.image())
-        graph.restart()
-        return graph.head_hashes()[0], encode_image(graph, state)
+        whole, scratch = self.image_input(self.heads), Document(self.name, self._rules)
+        scratch.build_image(whole.last, whole.operations)
+        scratch.graph.restart()
+        return scratch.heads[0], encode_image(scratch.graph, scratch.state)
 
     def is_signed_here(self, operation: Operation) -> bool:
         """True if the operation's signature is valid in this cluster."""
         message = operation_signing_bytes(self._rules.genesis, operation.body)
         return self._rules.verifier.verify(operation.author, message, operation.sig)
 
-    def adopt(self, image: bytes | None) -> list[Operation]:
-        """Use an agreed image instead of operations that were deleted before they arrived here.
+    def adopt(self, image: bytes | None, without: Container[Operation] = ()) -> None:
+        """Use an agreed image, whose digest the caller has checked.
 
-        The caller has checked the image's digest. Returns operations that cannot follow the image:
-        they are stranded.
+        The operations that it does not cover stay, except for those in `without`.
         """
         assert not self._editing, "finish the transaction first"
-        before = [*self._operations, *self.held]
+        held = list(self.held)
         self._image, self.held = image, PendingOperations()
-        self._rebuild(())
-        for operation in before:
+        self._rebuild([one for one in self._operations if one not in without])
+        for operation in held:
             self.receive(operation)
-        return [one for one in before if one.hash() not in self.graph]
+
+    def drop_held(self) -> None:
+        """Drop the operations that wait. Synchronization brings them again."""
+        self.held = PendingOperations()
 
     def build_image(self, last: bytes | None, operations: Iterable[Operation]) -> bytes:
         """Apply validated operations to the last image and return the resulting image."""
@@ -517,21 +588,6 @@ class Document:
         self._evicted[author] = None
         return dropped
 
-    def _frontier_numbers(self, frontier: Collection[bytes]) -> list[int]:
-        graph = self.graph
-        missing = [name for name in frontier if name not in graph]
-        if missing or not frontier:
-            raise Refused("unknown", f"{len(missing)} operations of the frontier are not here yet")
-        numbers = sorted({graph.numbers[name] for name in frontier})
-        if set(numbers) == set(graph.frontier):
-            return numbers
-        if any(number < graph.floor for number in numbers):
-            raise Refused("frontier", "a frontier never moves back")
-        for number in numbers:
-            if not graph.beyond([other for other in numbers if other != number], (number,)):
-                raise Refused("frontier", "one part of the frontier is in the past of another")
-        return numbers
-
     def dump(self) -> bytes:
         """Encode the document for the disk, including operations that still wait."""
         return msgspec.msgpack.encode(self.parts())
@@ -570,18 +626,23 @@ class Document:
         """Start from the image and merge operations. Stops at one that fails, and returns it."""
         self._operations = []
         self.generation += 1
+        self.operations_bytes = 0
         if self._image is None:
             self.graph = Graph()
             self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         else:
-            self.graph, self._state = decode_image(self._image)
-        for name, operation in operations.items():
-            if name in self.graph or name in self.held:
+            self.graph, self._state, self.image_bytes = decode_image(self._image)
+        queue = deque(operations.items())
+        while queue:
+            name, operation = queue.popleft()
+            if name in self.graph or name in self.held or self._covers(operation):
                 continue  # a file can contain an operation that its image covers
             try:
                 body = decode_operation_body(operation.body)
                 if (missing := self._missing(body)) is None:
                     self._merge(name, operation, body)
+                    # a file can contain an operation before its predecessor
+                    queue += self.held.release(name, among=operations)
                 else:
                     self._hold(name, operation, missing)
             except Exception as error:  # noqa: BLE001 - no replica could start any more

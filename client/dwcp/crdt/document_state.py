@@ -2,13 +2,14 @@
 
 `check` depends only on the edits and on the operations that they refer to, which are all
 predecessors. Every replica therefore reaches the same result. After a successful `check`, `apply`
-cannot fail.
+cannot fail. An element that compaction has forgotten cannot be checked, so it is never a reason
+to refuse an edit: what was valid stays valid.
 """
 
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, cast
 
 from dwcp.crdt.objects import (
@@ -21,7 +22,7 @@ from dwcp.crdt.objects import (
     SetObject,
     find,
 )
-from dwcp.crdt.sequence import ROOT_ELEMENT
+from dwcp.crdt.sequence import ROOT_ELEMENT, ElementSequence
 from dwcp.crdt.values import BadValue, Value, check_text, check_value
 from dwcp.wire.documents.operations import (
     ROOT,
@@ -38,7 +39,7 @@ from dwcp.wire.documents.operations import (
     Remove,
 )
 
-Concurrent = Callable[[], Collection[int]]
+Concurrent = Callable[[], Container[int]]
 """The operations here that do not precede the one being applied."""
 
 
@@ -49,8 +50,9 @@ class BadEdit(ValueError):  # noqa: N818 - the name says what happened
 class DocumentState:
     """The root map, with the operations that change it."""
 
-    def __init__(self, orders: Orders) -> None:
+    def __init__(self, orders: Orders, floor: int = 0) -> None:
         self.root = MapObject(orders)
+        self._floor = floor
 
     def view(self) -> Value:
         """The document as JSON."""
@@ -104,6 +106,8 @@ class DocumentState:
         else:
             for value in edit.content:
                 check_value(value)
+        if edit.after is not None and edit.after[0] != ROOT:
+            _check_references(edit.after[:1], names)
         reference, offset = edit.parent
         if reference == ROOT:
             if offset or not edit.right:
@@ -133,6 +137,8 @@ class DocumentState:
             count = 0
             if isinstance(sequence, SequenceObject):
                 count = sequence.elements.count_of(names[reference])
+            if not count and names[reference] < self._floor:
+                return
         # A missing element could be mistaken for one of another operation, and which one would
         # depend on the order of arrival. Replicas would then differ.
         if count < needed:
@@ -157,8 +163,8 @@ class DocumentState:
                 _APPLY[type(edit)](self, edit, names)
             elif isinstance(edit, Insert):  # later edits may refer to its elements
                 elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
-                parent = _element(elements, edit.parent, names)
-                first = elements.insert(names[0], parent, edit.content, right=edit.right)
+                parent, right = _place(elements, edit, names)
+                first = elements.insert(names[0], parent, edit.content, right=right)
                 elements.delete(first, len(edit.content))
 
     def _touched(self, edit: Any, operation: int) -> Object:
@@ -189,13 +195,14 @@ class DocumentState:
 
     def _insert(self, edit: Insert, names: Sequence[int]) -> None:
         elements = cast("SequenceObject", self._touched(edit, names[0])).elements
-        parent = _element(elements, edit.parent, names)
-        elements.insert(names[0], parent, edit.content, right=edit.right)
+        parent, right = _place(elements, edit, names)
+        elements.insert(names[0], parent, edit.content, right=right)
 
     def _delete(self, edit: Delete, names: Sequence[int]) -> None:
         elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
         for reference, offset, count in edit.ranges:
-            elements.delete(elements.element(names[reference], offset), count)
+            if (first := _element(elements, (reference, offset), names)) is not None:
+                elements.delete(first, count)
 
 
 class _Removals:
@@ -231,9 +238,21 @@ class _Removals:
         return [path for path in nodes if isinstance(path, tuple)]
 
 
-def _element(elements: Any, name: Element, names: Sequence[int]) -> int:
+def _place(elements: ElementSequence, edit: Insert, names: Sequence[int]) -> tuple[int, bool]:
+    """The parent of an insertion, and True for its right side."""
+    if (parent := _element(elements, edit.parent, names)) is not None:
+        return parent, edit.right
+    after = None if edit.after is None else _element(elements, edit.after, names)
+    return elements.anchor(edit.position) if after is None else after, True
+
+
+def _element(elements: ElementSequence, name: Element, names: Sequence[int]) -> int | None:
+    """The number of an element, or None if it was forgotten."""
     reference, offset = name
-    return ROOT_ELEMENT if reference == ROOT else elements.element(names[reference], offset)
+    if reference == ROOT:
+        return ROOT_ELEMENT
+    operation = names[reference]
+    return elements.element(operation, offset) if offset < elements.count_of(operation) else None
 
 
 def _check_references(references: Sequence[int], names: Sequence[int]) -> None:

@@ -6,8 +6,8 @@ one hash determines a whole history (Kleppmann and Howard 2020, "Byzantine Event
 A replica numbers operations in the order in which it applied them. These numbers are local.
 Everything that replicas must agree on uses `order` and `rank`, which are the same everywhere.
 
-Operations below `floor` were deleted. All others follow them (see `frontier`), so no search has to
-look below the floor.
+Operations below `floor` are the rows of an image. They have no edges, and no operation above the
+floor precedes them, so no search has to look there. The image's other operations are FORGOTTEN.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ from typing import Final
 
 from msgspec import Struct
 
+from dwcp.crdt.coverage import Coverage, dot_in, make_dot, session_of, stamp_of
 from dwcp.wire.signing import Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 
+FORGOTTEN: Final = -1
+"""Stands for the number of an operation that the image covers, but has no row for."""
 Order = tuple[int, bytes, bytes]
 """(lamport, author, hash): a total order in which each operation comes after its predecessors."""
 Rank = tuple[bytes, int, bytes]
@@ -32,16 +35,21 @@ Rank = tuple[bytes, int, bytes]
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """An operation's author, counters and epoch."""
+    """An operation's author, counters, epoch and dot."""
 
     author: bytes
     counter: int
     lamport: int
     epoch: int
+    dot: bytes
 
 
 class Table(Struct, frozen=True, array_like=True):
-    """All operations by number, in columns. `author` contains positions in `authors`."""
+    """An image's rows by number, in columns, and what it knows about all its operations.
+
+    `author` and `session` contain positions in `authors` and `sessions`. `is_minimal` means that
+    the image has no recent operations, so that another compaction would free nothing.
+    """
 
     hashes: tuple[Hash, ...]
     authors: tuple[PublicKey, ...]
@@ -49,6 +57,13 @@ class Table(Struct, frozen=True, array_like=True):
     counter: tuple[Count, ...]
     lamport: tuple[Count, ...]
     epoch: tuple[Count, ...]
+    sessions: tuple[bytes, ...]
+    session: tuple[Count, ...]
+    stamp: tuple[Count, ...]
+    coverage: Coverage
+    lamport_max: Count
+    compactions: Count
+    is_minimal: bool
 
 
 class Graph:
@@ -57,7 +72,12 @@ class Graph:
     def __init__(self) -> None:
         self.floor = 0
         self.frontier: tuple[int, ...] = ()
+        self.coverage = Coverage()
+        self.image_lamport = 0
+        self.compactions = 0
+        self.is_minimal = True
         self.hashes: list[bytes] = []
+        self.dots: list[bytes] = []
         self.numbers: dict[bytes, int] = {}
         self.parents: list[tuple[int, ...]] = []
         self.heads: dict[int, None] = {}
@@ -69,7 +89,9 @@ class Graph:
         self._lamport = array("q")
         self._epoch = array("q")
         # for each author, the first operation with each counter
-        self._chains: list[array[int]] = []
+        self._chains: list[dict[int, int]] = []
+        self._latest: list[int] = []
+        self._stamps: dict[bytes, int] = {}
         self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
 
     def __len__(self) -> int:
@@ -81,7 +103,8 @@ class Graph:
     def links(self, number: int) -> Links:
         """Return an operation's author, counters and epoch."""
         author = self._authors[self._author[number]]
-        return Links(author, self._counter[number], self._lamport[number], self._epoch[number])
+        counter, lamport = self._counter[number], self._lamport[number]
+        return Links(author, counter, lamport, self._epoch[number], self.dots[number])
 
     def order(self, number: int) -> Order:
         """The operation's position in the total order. The last writer has the highest one."""
@@ -96,7 +119,15 @@ class Graph:
     def latest(self, author: bytes) -> int | None:
         """The number of this author's operation with the highest counter, or None."""
         known = self._author_numbers.get(author)
-        return None if known is None else self._chains[known][-1]
+        return None if known is None else self._latest[known]
+
+    def latest_of_all(self) -> list[int]:
+        """`latest` for every author."""
+        return list(self._latest)
+
+    def last_stamp(self, dot: bytes) -> int:
+        """The highest stamp that is taken in this dot's session, or -1."""
+        return max(self._stamps.get(session_of(dot), -1), self.coverage.last_stamp(dot))
 
     def head_hashes(self) -> list[bytes]:
         """The hashes of the heads, sorted."""
@@ -118,6 +149,9 @@ class Graph:
         assert name not in self.numbers, "an operation is added once"
         number = len(self.hashes)
         self.hashes.append(name)
+        self.dots.append(links.dot)
+        session = session_of(links.dot)
+        self._stamps[session] = max(self._stamps.get(session, 0), stamp_of(links.dot))
         self.numbers[name] = number
         self.parents.append(tuple(parents))
         for parent in parents:
@@ -134,12 +168,15 @@ class Graph:
     def restart(self) -> None:
         """Prepare the graph for a restored cluster, whose epochs start at 0 again.
 
-        One operation without edits or author becomes the only head. So any number of heads fits a
-        frontier, and no edit of the old cluster follows it.
+        One operation without edits or author becomes the only head, so any number of heads fits a
+        frontier. The next image is the first of that cluster.
         """
         latest = self.latest(NO_AUTHOR)
         counter = 1 if latest is None else self._counter[latest] + 1
-        links = Links(NO_AUTHOR, counter, max(self._lamport) + 1, 0)
+        links = Links(
+            NO_AUTHOR, counter, max(self._lamport) + 1, 0, make_dot(NO_AUTHOR, 0, counter)
+        )
+        self.compactions = 0
         self.add(digest("document-restored", self.state()), tuple(self.heads), links)
         self._epoch = array("q", [0]) * len(self._epoch)
 
@@ -147,17 +184,17 @@ class Graph:
         known = self._author_numbers.setdefault(author, len(self._authors))
         if known == len(self._authors):
             self._authors.append(author)
-            self._chains.append(array("q"))
+            self._chains.append({})
+            self._latest.append(len(self._author))
         return known
 
     def _note_author(self, author: int, number: int, counter: int) -> None:
         """Record an author's operation. Two with the same counter are an equivocation."""
-        chain = self._chains[author]
-        assert counter <= len(chain) + 1, "an author's counters have no gap"
-        if counter == len(chain) + 1:
-            chain.append(number)
+        if counter > self._counter[self._latest[author]]:
+            self._latest[author] = number
+        if (earlier := self._chains[author].setdefault(counter, number)) == number:
             return
-        first = self.hashes[chain[counter - 1]]
+        first = self.hashes[earlier]
         key = (self._authors[author], counter)
         self.equivocations.setdefault(key, [first]).append(self.hashes[number])
 
@@ -205,15 +242,24 @@ class Graph:
                     stack.append(parent)
         return seen
 
-    def table(self) -> Table:
-        """Export the hashes, authors and counters, which an image keeps for deleted operations."""
+    def table(self, rows: Sequence[int], coverage: Coverage) -> Table:
+        """Export the table of the next image, with a row for each of these operations."""
+        dots = [self.dots[number] for number in rows]
+        sessions = {one: at for at, one in enumerate(dict.fromkeys(map(session_of, dots)))}
         return Table(
-            tuple(self.hashes),
+            tuple(self.hashes[number] for number in rows),
             tuple(self._authors),
-            tuple(self._author),
-            tuple(self._counter),
-            tuple(self._lamport),
-            tuple(self._epoch),
+            tuple(self._author[number] for number in rows),
+            tuple(self._counter[number] for number in rows),
+            tuple(self._lamport[number] for number in rows),
+            tuple(self._epoch[number] for number in rows),
+            tuple(sessions),
+            tuple(sessions[session_of(dot)] for dot in dots),
+            tuple(map(stamp_of, dots)),
+            coverage,
+            max(self.image_lamport, max(self._lamport, default=0)),
+            self.compactions + 1,
+            is_minimal=self.floor == len(self),
         )
 
     @classmethod
@@ -223,7 +269,10 @@ class Graph:
         for number, name in enumerate(table.hashes):
             author = table.authors[table.author[number]]
             counter, lamport = table.counter[number], table.lamport[number]
-            graph.add(name, (), Links(author, counter, lamport, table.epoch[number]))
+            dot = dot_in(table.sessions[table.session[number]], table.stamp[number])
+            graph.add(name, (), Links(author, counter, lamport, table.epoch[number], dot))
+        graph.coverage, graph.image_lamport = table.coverage, table.lamport_max
+        graph.compactions, graph.is_minimal = table.compactions, table.is_minimal
         graph.floor = len(graph)
         graph.frontier = tuple(frontier)
         graph.heads = dict.fromkeys(graph.frontier)

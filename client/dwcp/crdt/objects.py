@@ -16,8 +16,9 @@ A dropped contribution never comes back, and dropping it twice changes nothing. 
 
 from __future__ import annotations
 
+import heapq
 from array import array
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Literal, assert_never, cast
 
@@ -27,6 +28,8 @@ from dwcp.wire.documents.operations import Kind
 
 Orderer = Callable[[int], Any]
 """Maps an operation's local number to its position in the total order."""
+BASE_VALUES_MAX: Final = 1024
+"""A conflict of more values has no base. Finding it takes memory for each pair of values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +59,17 @@ class Object:
         if not self.touched or self.touched[-1] != operation:
             self.touched.append(operation)
 
-    def retain(self, operations: Collection[int]) -> bool:
+    def contributors(self) -> Iterator[int]:
+        """The operations whose changes a removal of this object would drop."""
+        return iter(self.touched)
+
+    def retain(self, operations: Container[int]) -> bool:
         """Drop the contributions of all other operations. Returns False if none are left."""
         is_left = self._retain(operations)
         self.touched = array("q", [number for number in self.touched if number in operations])
         return is_left or bool(self.touched)
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         """Like `retain`, for the content. True if content remains that `touched` does not list."""
         raise NotImplementedError
 
@@ -80,18 +87,48 @@ class Register(Object):
         super().__init__(orders)
         self.kind = kind
         self.writes: dict[int, Value] = {}
+        self.history: dict[int, tuple[Value, set[int]]] = {}
+        """Also the replaced writes, each with the operations whose writes it replaced."""
 
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
         for replaced in over:
             self.writes.pop(replaced, None)
         self.writes[operation] = value
+        _, earlier = self.history.get(operation) or (None, set())
+        earlier.update(number for number in over if number != operation)
+        self.history[operation] = value, earlier
+
+    def base(self) -> int | None:
+        """The newest write that all concurrent ones replaced, or None if there is none.
+
+        The search goes back in time from all of them at once. It notes for each write which of
+        them replaced it, directly or indirectly, as one bit for each.
+        """
+        if not 1 < len(self.writes) <= BASE_VALUES_MAX:
+            return None
+        order = self._orders.order
+        own = {number: 1 << at for at, number in enumerate(self.writes)}
+        everyone = (1 << len(own)) - 1
+        replacers = dict.fromkeys(own, 0)
+        queue = sorted((-order(number)[0], number) for number in own)
+        bases: list[int] = []
+        while queue and not (bases and -queue[0][0] < order(bases[0])[0]):
+            _, number = heapq.heappop(queue)
+            bits = replacers.pop(number)
+            if bits == everyone:
+                bases.append(number)
+            for replaced in self.history[number][1] & self.history.keys():
+                if replaced not in replacers:
+                    heapq.heappush(queue, (-order(replaced)[0], replaced))
+                replacers[replaced] = replacers.get(replaced, 0) | bits | own.get(number, 0)
+        return max(bases, key=order, default=None)
 
     def ordered(self) -> list[tuple[int, Value]]:
         """The remaining writes as (operation, value). The last write comes last."""
         return sorted(self.writes.items(), key=lambda item: self._orders.order(item[0]))
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         self.writes = {n: value for n, value in self.writes.items() if n in operations}
         return False
 
@@ -123,7 +160,7 @@ class Counter(Object):
         """The remaining contributions as (operation, amount)."""
         return zip(self._operations, self._amounts, strict=True)
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         kept = [pair for pair in self.contributions() if pair[0] in operations]
         self._operations = array("q", [number for number, _ in kept])
         self._amounts = array("q", [amount for _, amount in kept])
@@ -181,6 +218,12 @@ class SetObject(Object):
         for member in self._members.values():
             yield member.value, list(member.added), list(member.removed)
 
+    def contributors(self) -> Iterator[int]:
+        """Also the operations that removed a value for good."""
+        yield from self.touched
+        for member in self._members.values():
+            yield from member.removed
+
     def restore(self, value: Value, added: Iterable[int], removed: Iterable[int]) -> None:
         """Restore a value that `contributions` returned."""
         member = self._member(value)
@@ -191,7 +234,7 @@ class SetObject(Object):
         member = self._members.get(canonical(value))
         return member is not None and bool(member.added) and not member.removed
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         for name, member in list(self._members.items()):
             member.added = {n: None for n in member.added if n in operations}
             member.removed = {n: None for n in member.removed if n in operations}
@@ -216,7 +259,7 @@ class SequenceObject(Object):
         self.kind = kind
         self.elements = ElementSequence("" if kind == "text" else (), orders.rank)
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         for operation in self.touched:
             if operation not in operations:
                 self.elements.drop(operation)
@@ -264,6 +307,13 @@ class MapObject(Object):
             child.present for key in self._used for child in self.children[key].values()
         )
 
+    def contributors(self) -> Iterator[int]:
+        """Also the operations that changed anything in the map."""
+        yield from self.touched
+        for key in self._used:
+            for child in self.children[key].values():
+                yield from child.contributors()
+
     def child(self, key: str, kind: Kind) -> Object:
         """Return the object of this kind under a key. It is created if it is missing."""
         self._used[key] = None
@@ -294,14 +344,14 @@ class MapObject(Object):
             return kinds.values()
         return [kinds[kind] for kind in VIEW_PRECEDENCE if kind in kinds]
 
-    def remove(self, key: str, operations: Collection[int]) -> None:
+    def remove(self, key: str, operations: Container[int]) -> None:
         """Remove a key. Changes by these concurrent operations are kept."""
         if key in self._used:
             left = [child.retain(operations) for child in self.children[key].values()]
             if not any(left):
                 del self._used[key]
 
-    def _retain(self, operations: Collection[int]) -> bool:
+    def _retain(self, operations: Container[int]) -> bool:
         for key in list(self._used):
             self.remove(key, operations)
         self._used = dict.fromkeys(list(self._used))  # a dict skips its deleted entries one by one

@@ -10,7 +10,7 @@ dropped, and synchronization brings them again later.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final
@@ -39,6 +39,7 @@ class PendingOperations:
     _operations: dict[bytes, tuple[Operation, Reason]] = field(default_factory=dict)
     _waiting: dict[Reason, dict[bytes, None]] = field(default_factory=dict)
     _shares: dict[bytes, _Share] = field(default_factory=dict)
+    size_bytes: int = 0
 
     def __len__(self) -> int:
         return len(self._operations)
@@ -74,14 +75,19 @@ class PendingOperations:
             return False
         share.count += 1
         share.size += size
+        self.size_bytes += size
         self._operations[name] = (operation, reason)
         self._waiting.setdefault(reason, {})[name] = None
         return True
 
-    def release(self, reason: Reason) -> list[tuple[bytes, Operation]]:
+    def release(
+        self, reason: Reason, among: Container[bytes] | None = None
+    ) -> list[tuple[bytes, Operation]]:
         """Remove and return the operations that waited for this, in order of arrival."""
         names = self._waiting.pop(reason, {})
-        return [(name, self._take(name)) for name in names]
+        if among is not None and (rest := [name for name in names if name not in among]):
+            self._waiting[reason] = dict.fromkeys(rest)
+        return [(name, self._take(name)) for name in names if among is None or name in among]
 
     def epochs(self) -> list[int]:
         """The epochs that operations wait for, sorted."""
@@ -93,6 +99,7 @@ class PendingOperations:
         share = self._shares[holder]
         share.count -= 1
         share.size -= len(operation.body)
+        self.size_bytes -= len(operation.body)
         if not share.count:
             del self._shares[holder]
         return operation

@@ -16,6 +16,10 @@ the subtree of the sibling before it, or directly before that of the sibling aft
 right children on the way from the root to an element e. Everything that follows e inside its
 subtree has more of them than e, and the first element after the subtree does not. The same holds
 for left children and the elements before e. `Spans` finds these places in logarithmic time.
+
+An image makes old elements *flat*: each is the right child of the flat one before it, and ranks
+after all its siblings. No flat element's place depends on a deleted one then, so these can be
+forgotten. Recent elements keep their parents, and merge with concurrent ones exactly as before.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import Any
 
 from msgspec import Struct
@@ -36,9 +41,9 @@ ROOT_ELEMENT = 0
 
 
 class SequenceImage(Struct, frozen=True, array_like=True):
-    """A sequence as data: spans (start, length, content), inserting operations, `_parents`."""
+    """A sequence as data: spans (start, length, content, is flat), insertions, `_parents`."""
 
-    spans: tuple[tuple[Count, Count, Any], ...]
+    spans: tuple[tuple[Count, Count, Any, bool], ...]
     first: tuple[Count, ...]
     owner: tuple[Count, ...]
     parents: tuple[tuple[Count, Count, bool], ...]
@@ -56,6 +61,9 @@ class ElementSequence:
         self._spans = Spans()
         self._span_of: list[Span | None] = [None]
         self._visible = bytearray(1)  # by element, to skip deleted ones in any number of spans
+        # by element of the image: whether it is flat, and whether it was visible there
+        self._flat = self._was_visible = bytearray(1)
+        self._anchors: list[tuple[int, int]] = []  # the image's visible spans: (position, start)
         self._first = array("q")  # for each inserting operation, its first element
         self._owner = array("q")  # and the operation's number. Both lists ascend.
         self._parents: dict[int, tuple[int, bool]] = {}
@@ -101,6 +109,14 @@ class ElementSequence:
         index = bisect_right(self._first, element) - 1
         return int(self._owner[index]), element - int(self._first[index])
 
+    def anchor(self, position: int) -> int:
+        """The element before a position in the image. Later edits don't change the answer."""
+        position = min(position, self._anchors[-1][0] if self._anchors else 0)
+        if not position:
+            return ROOT_ELEMENT
+        at, start = self._anchors[bisect_left(self._anchors, (position, 0)) - 1]
+        return start + position - 1 - at
+
     # lookups for the editor
 
     def element_at(self, position: int) -> int:
@@ -143,7 +159,7 @@ class ElementSequence:
         if not self._owner or self._owner[-1] != operation:
             self._owner.append(operation)
             self._first.append(first)
-        if right and parent == first - 1:
+        if right and parent == first - 1 and (parent, True) not in self._first_child:
             self._extend(parent, content)
             return first
         neighbour = self._adopt(first, parent, right=right)
@@ -178,11 +194,80 @@ class ElementSequence:
 
     # images
 
-    def image(self) -> SequenceImage:
-        """Export the whole sequence."""
-        spans = tuple((span.start, span.length, span.content) for span in self._spans)
-        parents = tuple((child, *place) for child, place in self._parents.items())
-        return SequenceImage(spans, tuple(self._first), tuple(self._owner), parents)
+    def image(self, floor: int = 0) -> SequenceImage:
+        """Export the sequence. Operations below `floor` are old: those of the image it loaded."""
+        bounds = [*self._first, len(self._span_of)]
+        old_end = bounds[bisect_left(self._owner, floor)]
+        flattened = self._siblings_of_old(old_end)
+        shifts = self._shifts(bounds, old_end, flattened)
+
+        def renumbered(element: int) -> int:
+            return element and element - shifts[bisect_right(bounds, element) - 1]
+
+        spans: list[tuple[int, int, Content | None, bool]] = []
+        parents: list[tuple[int, int, bool]] = []
+        last_flat = ROOT_ELEMENT
+        for index, element, length, content in self._pieces(bounds, flattened):
+            if index not in shifts:
+                continue
+            start, is_flat = renumbered(element), element < old_end or element in flattened
+            if is_flat:
+                place, last_flat = (last_flat, True), start + length - 1
+            else:
+                parent, right = self._parents.get(element, (element - 1, True))
+                place = renumbered(parent), right
+            span = start, length, content, is_flat
+            if place != (start - 1, True):
+                parents.append((start, *place))
+            elif spans and (joined := _joined(spans[-1], span)) is not None:
+                spans[-1] = joined
+                continue
+            spans.append(span)
+        first = tuple(bounds[index] - shift for index, shift in shifts.items())
+        owner = tuple(self._owner[index] for index in shifts)
+        return SequenceImage(tuple(spans), first, owner, tuple(sorted(parents)))
+
+    def _siblings_of_old(self, old_end: int) -> set[int]:
+        """Recent elements whose place depends on an old sibling's rank. They become flat, too."""
+        places = {
+            place
+            for child, place in self._parents.items()
+            if child < old_end and not self._flat[child]
+        }
+
+        def has_old_child(parent: int, right: bool) -> bool:
+            continues = right and parent + 1 < old_end and self._run_continues(parent)
+            return (parent, right) in places or (continues and not self._flat[parent + 1])
+
+        recent = (item for item in self._parents.items() if item[0] >= old_end)
+        return {child for child, place in recent if has_old_child(*place)}
+
+    def _shifts(self, bounds: list[int], old_end: int, flattened: set[int]) -> dict[int, int]:
+        """For the index of each insertion that stays: how many elements before it are forgotten."""
+        parents = [p for c, (p, _) in self._parents.items() if c >= old_end and c not in flattened]
+        if self._run_continues(old_end - 1):
+            parents.append(old_end - 1)
+        needed = {bisect_right(bounds, parent) - 1 for parent in parents}
+        shifts, shift = {}, 0
+        for index, (first, end) in enumerate(pairwise(bounds)):
+            if first >= old_end or index in needed or self._was_visible.find(1, first, end) >= 0:
+                shifts[index] = shift
+            else:
+                shift += end - first
+        return shifts
+
+    def _pieces(
+        self, bounds: list[int], alone: set[int]
+    ) -> Iterator[tuple[int, int, int, Content | None]]:
+        """The spans in order, cut between insertions: (insertion, start, length, content)."""
+        for span in self._spans:
+            start, content = span.start, span.content
+            while start < span.end:
+                index = bisect_right(bounds, start) - 1
+                end = start + 1 if start in alone else min(span.end, bounds[index + 1])
+                part = None if content is None else content[start - span.start : end - span.start]
+                yield index, start, end - start, part
+                start = end
 
     def load(self, image: SequenceImage) -> None:
         """Import an image. The sequence must be new."""
@@ -190,17 +275,31 @@ class ElementSequence:
         self._first.extend(image.first)
         self._owner.extend(image.owner)
         self._parents = {child: (parent, right) for child, parent, right in image.parents}
-        for start, length, content in sorted(image.spans, key=lambda span: span[0]):
+        count = 1 + sum(span[1] for span in image.spans)
+        self._span_of, self._visible, self._flat = (
+            [None] * count,
+            bytearray(count),
+            bytearray(count),
+        )
+        # parents first: flat spans in reading order, and then the others by number
+        for start, length, content, is_flat in sorted(
+            image.spans, key=lambda s: 0 if s[3] else s[0]
+        ):
             parent, right = self._parents.get(start, (start - 1, True))
             lefts, rights = self._depth(parent)
             elements = tuple(content) if isinstance(content, list) else content
             span = Span(start, length, elements, lefts + (not right), rights + right)
-            self._span_of += [span] * length
-            self._visible += bytes([content is not None]) * length
+            self._span_of[start : span.end] = [span] * length
+            self._visible[start : span.end] = bytes([content is not None]) * length
+            self._flat[start : span.end] = bytes([is_flat]) * length
+        self._was_visible = self._visible.copy()
         last: Span | None = None
-        for start, _, _ in image.spans:
+        for start, _, content, _ in image.spans:
+            if content is not None:
+                self._anchors.append((len(self), start))
             self._spans.insert_after(last, self._span(start))
             last = self._span(start)
+        self._anchors.append((len(self), count))
         for child, parent, right in image.parents:
             self._adopt(child, parent, right=right)
 
@@ -237,7 +336,8 @@ class ElementSequence:
         return (0, 0) if span is None else (span.lefts, span.rights + element - span.start)
 
     def _rank(self, element: int) -> Any:
-        return self._ranker(self._owner[bisect_right(self._first, element) - 1])
+        is_flat = element < len(self._flat) and self._flat[element]
+        return is_flat, self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
     def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
         """Record a child. Returns the sibling between it and the parent that is nearest to it.
@@ -334,3 +434,14 @@ class ElementSequence:
             self._spans.insert_after(left, span)
             self._span_of.extend([span] * len(piece))
             left = span
+
+
+def _joined(
+    left: tuple[int, int, Any, bool], right: tuple[int, int, Any, bool]
+) -> tuple[int, int, Any, bool] | None:
+    """One span of an image for two, or None if they must stay apart."""
+    start, length, content, is_flat = left
+    is_alike = (start + length, content is None, is_flat) == (right[0], right[2] is None, right[3])
+    if not is_alike or length + right[1] > SPAN_ELEMENTS_MAX:
+        return None
+    return start, length + right[1], content and content + right[2], is_flat

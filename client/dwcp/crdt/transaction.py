@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, cast
 
+from dwcp.crdt.coverage import make_dot, session_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
-from dwcp.crdt.objects import Register, SequenceObject, SetObject
+from dwcp.crdt.objects import MapObject, Register, SequenceObject, SetObject
 from dwcp.crdt.sequence import ROOT_ELEMENT
 from dwcp.crdt.values import Value, check_value, plain
 from dwcp.wire.documents.operations import (
@@ -59,7 +60,8 @@ class _Run:
         self.path = path
         self.kind = kind
         self.parent = parent
-        self.right = True
+        self.position = 0
+        self.after: tuple[int, int] | None = None
         self.parts: list[Any] = []
         self.last = last
 
@@ -69,7 +71,8 @@ class _Run:
             content = "".join(self.parts)
         else:
             content = tuple(item for part in self.parts for item in part)
-        return Insert(self.path, self.kind, self.parent, self.right, content)
+        right = self.after is None
+        return Insert(self.path, self.kind, self.parent, right, content, self.position, self.after)
 
 
 class _Cut:
@@ -276,7 +279,9 @@ class Transaction:
             >>> doc.view()
             {'title': 'Plan'}
         """
-        self._apply(Remove(path_of(path)))
+        keys = path_of(path)
+        self._refer_to_contributors(keys)
+        self._apply(Remove(keys))
 
     def insert(self, path: Path, position: int, content: str | Sequence[Value]) -> None:
         """Insert a string into a text, or values into a list.
@@ -317,7 +322,10 @@ class Transaction:
         growing = self._growing_run(keys, kind, parent, right=right)
         if growing is None:
             growing = _Run(keys, kind, self._element(sequence, parent), parent)
-            growing.right = right
+            growing.position = position
+            if not right:
+                before = sequence.elements.element_at(position - 1) if position else ROOT_ELEMENT
+                growing.after = self._element(sequence, before)
             self._edits.append(growing)
         first = sequence.elements.insert(self._number, parent, run, right=right)
         growing.parts.append(run)
@@ -382,22 +390,25 @@ class Transaction:
         """
         return self._length(path_of(path), kind)
 
-    # For `rebase`, which repeats stranded edits. The underscores here and on `_close`, `_edited`
-    # and `_body` hide these methods from applications, not from this package.
+    def _refer_to_contributors(self, keys: tuple[str, ...]) -> None:
+        """Name the newest operation of each session that changed something below a key.
 
-    def _refer(self, name: bytes) -> int | None:
-        """Return the reference number of an operation, or None if it no longer exists."""
-        number = self._graph.numbers.get(name)
-        return None if number is None else self._reference(number)
-
-    def _repeat(self, edits: Collection[Edit]) -> None:
-        """Add edits without applying them.
-
-        `Document.receive` will validate and apply the operation.
+        An image has no edges. These names tell a replica which of its rows the author had seen.
         """
-        self._edits += edits
+        place = self._state.find(keys[:-1], "map") if keys[:-1] else self._state.root
+        if isinstance(place, MapObject):
+            numbers = {n for item in place.ordered(keys[-1]) for n in item.contributors()}
+            numbers.discard(self._number)
+            newest = {session_of(self._graph.dots[n]): n for n in sorted(numbers)}
+            for number in newest.values():
+                self._reference(number)
 
-    def _body(self, document: str, author: bytes, epoch: int) -> OperationBody:
+    # The underscores here and on `_close` and `_edited` hide these methods from applications, not
+    # from this package.
+
+    def _body(
+        self, document: str, author: bytes, epoch: int, session: int, now_ms: int
+    ) -> OperationBody:
         """Build the part of the operation that the author signs."""
         latest = self._graph.latest(author)
         previous = 0 if latest is None else self._reference(latest)
@@ -411,6 +422,9 @@ class Transaction:
             previous,
             self._heads,
             tuple(self._names),
+            session,
+            max(now_ms, 1 + self._graph.last_stamp(make_dot(author, session, 0))),
+            b"".join(link.dot for link in links),
             tuple(e.edit() if isinstance(e, _Run | _Cut) else e for e in self._edits),
         )
 

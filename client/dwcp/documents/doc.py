@@ -268,6 +268,8 @@ class Doc:
 
         Raises:
             TimedOut: If that does not happen in time. The edits are kept, and sent again.
+            DWCPError: If edits may be lost, because this client's key has edited the document in
+                1,024 later runs.
 
         Example:
             >>> doc = client.doc("order")
@@ -278,6 +280,13 @@ class Doc:
             'safe'
         """
         await self._until(lambda: self.status == "safe", timeout_ms, "members hold every edit")
+        outbox = self._owner.outbox(self.name)
+        if count := outbox.doubtful:
+            outbox.doubtful = 0
+            raise errors.DWCPError(
+                f"{count} edits of {self.name!r} are too old to merge, and may be lost: check the "
+                "document and this machine's clock, and give each device a key of its own"
+            )
 
     async def changes(self) -> AsyncIterator[Change]:
         """Follow the document: get its current version, and then each new one.

@@ -54,16 +54,22 @@ def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
 
     def take_agreed_image(key: bytes, holding: Holding) -> None:
         name = holding.name
-        if name in frontiers and name not in store:
-            holders[name, image_digest(holding.image or b"")].add(key)
-            if (image := _agreed_image(holding, frontiers[name], documents.rules)) is not None:
-                store.document(name).adopt(image)
+        holders[name, image_digest(holding.image or b"")].add(key)
+        if name not in frontiers or name in store:
+            return
+        if (image := _agreed_image(holding, frontiers[name], documents.rules)) is not None:
+            store.document(name).adopt(image)
 
     def take_attested_image(_key: bytes, holding: Holding) -> None:
-        if holding.image is not None and holding.name not in store:
-            keys = holders.get((holding.name, image_digest(holding.image)), ())
-            if documents.is_attested(keys):
-                store.document(holding.name).adopt(holding.image)
+        """Members may compact during the backup. Then only the newer image has all edits."""
+        known, image = store.find(holding.name), holding.image
+        if image is None or image == known.image:
+            return
+        if documents.is_attested(holders[holding.name, image_digest(image)]):
+            attested = Document(holding.name, documents.rules)
+            attested.adopt(image)
+            if attested.compactions > known.compactions:
+                store.put(attested)
 
     # Twice, because a member with a newer image has operations that follow those of the others.
     merge = partial(_merge, store)
@@ -102,7 +108,7 @@ def _agreed_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes |
 
 def joined_parts(files: Mapping[bytes, Path], replay: Replay) -> list[BackupPart]:
     """The parts that add the members' downloads to a replay's documents. `files` are by key."""
-    documents, frontiers = replay.importer.documents, replay.importer.frontiers
+    documents = replay.importer.documents
     store = union({key: partial(_holdings, file) for key, file in files.items()}, replay)
     witnessed: dict[Witness, Versions] = {}
     for key, file in sorted(files.items()):
@@ -110,7 +116,7 @@ def joined_parts(files: Mapping[bytes, Path], replay: Replay) -> list[BackupPart
             witness, versions = _witness(file), Versions()
             for holding in _holdings(file):
                 name, (held,) = holding.name, holding.versions
-                if held is None or not covers(store.find(name), held, frontiers.get(name)):
+                if held is None or not covers(store.find(name), held):
                     raise BackupFaultError("it names a version that nobody has")
                 versions[name] = held
             is_signed = witness.key == key and documents.is_witness(witness)

@@ -106,8 +106,8 @@ class Documents(Model):
     """How conflicts are shown. If no strategy matches, the last write is shown."""
 
     keep_edits_days: Annotated[int, Field(ge=1, le=3650)] | None = None
-    """Delete edits after this many days, and keep only the resulting document. Clients that were
-    offline for longer repeat their edits on the current version. Absent: never."""
+    """Delete edits after this many days, and keep only the resulting document. Members do that
+    earlier if a document has many edits. Later edits still merge. Absent: 7."""
 
     client_edits_mib: Annotated[int, Field(ge=1, le=1_048_576)] | None = None
     """The maximum size of one client's edits in all documents together, in MiB. Further edits wait

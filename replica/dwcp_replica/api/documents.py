@@ -41,7 +41,7 @@ from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage
 from dwcp_replica.api.connect import HEARTBEAT_S, serve_client
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
-from dwcp_replica.api.host import DocumentsBusyError, DocumentService, Host
+from dwcp_replica.api.host import DocumentsBusyError, DocumentService, DocumentsFullError, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, Outlet
@@ -254,6 +254,8 @@ class DocumentsHandler:
             receipts = await documents.submit(message.document, message.operations)
         except DocumentsBusyError:
             return self._busy()
+        except DocumentsFullError as error:
+            return self._problems.json(507, "documents-full", str(error))
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:

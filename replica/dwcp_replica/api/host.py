@@ -92,6 +92,10 @@ class ClientService(Protocol):
         ...
 
 
+class DocumentsFullError(Exception):
+    """The documents' share has no room for an edit. The message says what to do."""
+
+
 class DocumentsBusyError(Exception):
     """This caller's share of the documents' queue is full, or the replica is stopping."""
 

@@ -356,8 +356,11 @@ class ReplicaMetrics:
         self.document_collected = self._counter(
             "document_collected", "Times that a document's old edits were deleted."
         )
-        self.document_stranded = self._counter(
-            "document_stranded", "Operations dropped because they do not follow an agreed frontier."
+        self.documents_size_bytes = self._gauge(
+            "documents_size_bytes", "The estimated size of all documents in memory."
+        )
+        self.documents_share_bytes = self._gauge(
+            "documents_share_bytes", "The size of all documents at which edits are refused."
         )
         self.gossip_dropped = self._counter(
             "gossip_dropped", "Messages about documents dropped: too much of one sender waited."

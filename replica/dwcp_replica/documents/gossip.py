@@ -21,6 +21,7 @@ from dwcp.crdt.replication.exchanges import DocumentUpdate, Exchanges, Link
 from dwcp.crdt.replication.image_transfer import Images
 from dwcp.wire.documents.gossip import (
     Claim,
+    Denied,
     Digests,
     GossipMessage,
     ImagePart,
@@ -41,7 +42,7 @@ CLIENTS: Final = 1 << 20
 CONTROL_MAX: Final = 256
 """The maximum number of messages, other than `SyncMessage`, that wait for one link."""
 
-Control = Digests | Versions | ImageRequest | ImagePart | Claim | Receipts
+Control = Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied
 
 
 class Gossip:
@@ -177,8 +178,12 @@ class Gossip:
         return [link for link in self.exchanges.links if link < CLIENTS]
 
     def renewed(self, name: str) -> None:
-        """Update the digest of a document whose operations were replaced by an image."""
+        """Update the digest of a document whose operations were replaced by an image.
+
+        Its clients get a summary, which tells them about the image.
+        """
         self.parts.note(self.store.document(name))
+        self.exchanges.announce(name, self.opened(name))
 
     def _changed(self, update: DocumentUpdate, source: Link | None) -> None:
         if not update.applied:

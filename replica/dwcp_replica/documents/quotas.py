@@ -1,22 +1,47 @@
-"""Limits how many bytes of edits a member accepts from each author.
+"""Limits what a member accepts: from each author, and for all documents together.
 
-A quota does not affect validity: usage differs between members, but all must agree on which
-operations are valid. So quotas, like roles, apply only on admission. An operation over the quota is
-not accepted from clients or from the log. It stays `local` with its author, and is sent again after
-garbage collection has freed space. Operations from other members are always accepted.
+A limit does not affect validity: usage differs between members, but all must agree on which
+operations are valid. So limits, like roles, apply only on admission. A refused operation stays
+`local` with its author, or with the member that has it, and is sent again until there is room.
+
+Clients may fill the documents' share. Above it there is room for what other members have accepted
+at the same time, and above that for removals, so that users can always free space.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import Final
 
-from dwcp.crdt import Document, Operation, Store
+import msgspec
+
+from dwcp.crdt import BadValue, Document, Operation, Store
+from dwcp.crdt.document import OPERATION_BYTES
+from dwcp.crdt.meter import OverBudget, decode_metered
+from dwcp.wire.documents.operations import Delete, Discard, Remove
+from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp_replica.store import KeyStore
+
+SHARE_BYTES_MAX: Final = 256 * MIB
+"""Members hold all documents in memory."""
+BEFORE_REMOVAL: Final = 1.125
+"""For edits that the removal of a key builds on. Otherwise their author could not free space."""
+FROM_MEMBERS: Final = 1.25
+REMOVALS: Final = 1.5
+FULL: Final = (
+    "the documents' share of the quota is full: remove content from documents, or raise spec.quota"
+)
+
+
+def share_bytes(quota_bytes: int) -> int:
+    """The share of all documents, by `Document.size_bytes`, for a cluster with this quota."""
+    # With REMOVALS, that is half of their space. The rest is for SQLite's pages and its log.
+    return min(documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 
 class Quotas:
-    """Bytes of operations that were not collected, by author.
+    """The size of all documents, and the bytes of each author's operations that were not deleted.
 
     The documents' thread counts them. Any thread may call `within`.
     """
@@ -24,19 +49,28 @@ class Quotas:
     def __init__(self, store: Store) -> None:
         self._documents: dict[str, Counter[bytes]] = {}
         self._authors: Counter[bytes] = Counter()
+        self._sizes: dict[str, int] = {}
         self._version: bytes | None = None
         self.bytes_max = 0
-        """The current quota; 0 for no limit."""
+        """The current quota of an author; 0 for no limit."""
+        self.used_bytes = 0
+        self.share_bytes = SHARE_BYTES_MAX
         for document in store:
             self.renew(document)
 
     def add(self, document: str, operation: Operation) -> None:
-        """Count a stored operation."""
+        """Count a stored operation for its author."""
         self._documents.setdefault(document, Counter())[operation.author] += len(operation.body)
         self._authors[operation.author] += len(operation.body)
 
+    def measure(self, document: Document) -> None:
+        """Note the current size of a stored document."""
+        self.used_bytes += document.size_bytes - self._sizes.get(document.name, 0)
+        self._sizes[document.name] = document.size_bytes
+
     def renew(self, document: Document) -> None:
-        """Count a document again, after garbage collection or after it was read from disk."""
+        """Count a document again, after a compaction or after it was read from disk."""
+        self.measure(document)
         self._authors -= self._documents.pop(document.name, Counter())
         for operation in document.operations():
             self.add(document.name, operation)
@@ -44,6 +78,27 @@ class Quotas:
     def used(self, author: bytes) -> int:
         """The size of an author's stored edits, in bytes."""
         return self._authors[author]
+
+    def fitting(
+        self, operations: Sequence[Operation], *, from_member: bool
+    ) -> tuple[Operation, ...]:
+        """The operations for which the documents' share has room."""
+        limit = FROM_MEMBERS if from_member else 1.0
+        sizes = [OPERATION_BYTES + len(operation.body) for operation in operations]
+        if self.used_bytes + sum(sizes) <= limit * self.share_bytes:
+            return tuple(operations)
+        limits = []
+        for operation in reversed(operations):
+            kinds = _kinds_of_edits(operation)
+            limits.append(REMOVALS if kinds and kinds <= {Remove, Delete, Discard} else limit)
+            if kinds == {Remove}:
+                limit = max(limit, BEFORE_REMOVAL)
+        kept, used_bytes = [], self.used_bytes
+        for operation, size, limit in zip(operations, sizes, reversed(limits), strict=True):
+            if used_bytes + size <= limit * self.share_bytes:
+                used_bytes += size
+                kept.append(operation)
+        return tuple(kept)
 
     def within(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
         """The operations that fit their authors' quotas."""
@@ -64,3 +119,10 @@ class Quotas:
         if keys is not None and keys.strategies.version != self._version:
             self._version = keys.strategies.version
             self.bytes_max = keys.strategies.settings.author_bytes
+
+
+def _kinds_of_edits(operation: Operation) -> set[type]:
+    try:
+        return {type(edit) for edit in decode_metered(operation.body).edits}
+    except (msgspec.DecodeError, BadValue, OverBudget, RecursionError):
+        return set()

@@ -92,10 +92,6 @@ class ReceiptWaiters:
             if receipt is not None:
                 self._send(link, receipt)
 
-    def stranded(self, operation: bytes) -> None:
-        """Stop waiting for an operation that was dropped."""
-        self._forget(operation)
-
     def _forget(self, operation: bytes) -> dict[Link, str]:
         links = self._waiting.pop(operation, {})
         self._count -= len(links)

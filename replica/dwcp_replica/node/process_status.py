@@ -140,7 +140,10 @@ def refresh(
     metrics.connections.set(running.admission.replies.connections)
     for mode in Mode:
         metrics.sync_mode.labels(mode.value).set(running.modes.mode is mode)
-    metrics.documents.set(len(running.documents.member.store))
+    documents = running.documents.member
+    metrics.documents.set(len(documents.store))
+    metrics.documents_size_bytes.set(documents.quotas.used_bytes)
+    metrics.documents_share_bytes.set(documents.quotas.share_bytes)
     roster = running.mesh.roster
     others = list(filter(roster.is_member, roster.others()))
     metrics.peers_connected.set(sum(map(running.mesh.connected, others)))

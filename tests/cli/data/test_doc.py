@@ -140,5 +140,7 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     watched = sessions.doc("ann", "watch", "--count", "2")
     assert json.loads(watched.splitlines()[-1]) == {"title": "both"}
     sessions.doc("ann", "edit", "--set", "title=unquoted", code=2)
+    assert sessions.doc("ann", "edit", "--clear").strip() == "safe"
+    assert json.loads(sessions.doc("ann", "get", "--offline")) == {}
     sessions.doc("ann", "edit", "--delete", "body:0:5", code=1)
     assert sessions.doc("ann", "token").startswith("Authorization: DWCP ")

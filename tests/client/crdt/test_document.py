@@ -30,7 +30,7 @@ from dwcp.wire.documents.operations import (
     operation_signing_bytes,
 )
 from support.crdt.histories import typed
-from support.crdt.people import GENESIS, Members, document, signers
+from support.crdt.people import GENESIS, Members, document, dots, signers
 
 TEXT = ("text",)
 DEEP: list[Any] = []
@@ -55,6 +55,9 @@ def forge(author: int, *edits: Edit, past: tuple[Operation, ...] = (), **changes
         "previous": 0,
         "heads": tuple(operation.hash() for operation in past),
         "names": (),
+        "session": 0,
+        "stamp": 0,
+        "dots": dots(past),
         "edits": edits,
     }
     return sign(author, OperationBody(**(fields | changes)))
@@ -165,7 +168,7 @@ class TestRefused:
     def test_a_value_nested_too_deeply_is_refused(self) -> None:
         for depth, reason in ((40, "edit"), (5000, "malformed")):
             data = msgspec.msgpack.encode(
-                OperationBody("notes", 0, 1, 1, 0, (), (), (Assign(("a",), "lww", 77),))
+                OperationBody("notes", 0, 1, 1, 0, (), (), 0, 0, b"", (Assign(("a",), "lww", 77),))
             )
             deep = data.replace(b"\x4d", b"\x91" * depth + b"\x4d")
             assert_refused(document(), sign(0, deep), reason)
@@ -175,8 +178,8 @@ class TestRefused:
         """The decoder skips unknown trailing parts as deep as the stack allows, so one replica
         could accept the same bytes that another refuses."""
         data = forge(0, Assign(("a",), "lww", 1)).body
-        assert data[0] == 0x98
-        longer = b"\x99" + data[1:] + b"\x91" * depth + b"\xc0"
+        assert data[0] == 0x9B
+        longer = b"\x9c" + data[1:] + b"\x91" * depth + b"\xc0"
         assert_refused(document(), sign(0, longer), "malformed")
 
     def test_numbers_and_keys_that_are_not_canonical_are_refused(self) -> None:
@@ -252,7 +255,7 @@ class TestHeld:
         """Keys are free to create, so a per-key limit would not bound memory."""
         replica = document()
         for n in range(HELD_PER_AUTHOR_MAX + 20):
-            body = OperationBody("notes", 9, 1, 1, 0, (), (), ())
+            body = OperationBody("notes", 9, 1, 1, 0, (), (), 0, 0, b"", ())
             data = msgspec.msgpack.encode(body)
             stranger = Ed25519Signer(b"stranger" + n.to_bytes(24, "big"))
             message = operation_signing_bytes(GENESIS, data)

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from itertools import combinations
+import subprocess
+import sys
 from random import Random
 
 import msgspec
 import pytest
 
 from dwcp.crdt import Document, Refused
-from dwcp.crdt.frontier import candidate, strands
-from dwcp.crdt.graph import Graph
 from dwcp.crdt.replication.sync import SyncState, generate, receive
 from dwcp.wire.documents.operations import Operation
-from support.crdt.histories import history, merged, random_edit, typed
+from support.crdt.histories import history, merged, random_edit, shuffled_image, typed
 from support.crdt.people import document, rules, signers
 
 
@@ -51,7 +50,7 @@ def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> No
     b = merged([a])
     frontier = a.heads
     before = a.view()
-    assert a.collect(frontier) == []
+    a.collect(frontier)
     assert a.view() == before
     assert a.heads == frontier
     assert list(a.operations()) == []
@@ -78,54 +77,34 @@ def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(see
     documents = history(seed)
     frontier = documents[0].heads
     first, second = documents[0], merged(documents)
-    stranded_first = first.collect(frontier)
-    stranded_second = second.collect(frontier)
-    assert stranded_first == []
-    for operation in stranded_second:
-        assert first.receive(operation).outcome in {"refused", "held"}
+    first.collect(frontier)
+    second.collect(frontier)
     for operation in list(second.operations()):
-        first.receive(operation)
+        assert first.receive(operation).outcome == "applied"
     assert first.heads == second.heads
     assert first.view() == second.view()
 
 
-def test_an_edit_based_below_the_frontier_is_refused() -> None:
-    a, late = document(), document()
-    late.receive(typed(a, 0, "old"))
-    typed(a, 0, "new ")
-    a.collect(a.heads)
-    edit = typed(late, 1, "late ")
-    assert a.receive(edit).reason == "rebase"
-    assert a.view() == {"text": "new old"}
-
-
-def test_edits_that_do_not_follow_the_frontier_are_stranded() -> None:
+def test_edits_that_do_not_follow_the_frontier_stay() -> None:
     a, b = document(), document()
     b.receive(typed(a, 0, "base"))
     agreed = typed(a, 0, "agreed ")
     late = typed(b, 1, "late ")
     b.receive(agreed)
     after = typed(b, 1, "after ")
-    assert b.collect([agreed.hash()]) == [late, after]
-    assert b.view() == {"text": "agreed base"}
-    typed(b, 1, "late ")
-    assert b.view() == {"text": "late agreed base"}
+    b.collect([agreed.hash()])
+    assert list(b.operations()) == [late, after]
+    assert b.view() == {"text": "after agreed late base"}
 
 
-def test_a_frontier_moves_forward_only() -> None:
+def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
     a = document()
     first, second = typed(a, 0, "1"), typed(a, 0, "2")
     with pytest.raises(Refused, match="not here yet"):
         a.collect([b"u" * 32])
-    with pytest.raises(Refused, match="past of another"):
-        a.collect([first.hash(), second.hash()])
     a.collect([second.hash()])
-    with pytest.raises(Refused, match="never moves back"):
-        a.collect([first.hash()])
-    assert a.collect([second.hash()]) == []
-    third = typed(a, 0, "3")
-    assert a.collect([third.hash()]) == []
-    assert a.view() == {"text": "321"}
+    a.collect([first.hash()])
+    assert (a.heads, a.view(), a.compactions) == ([second.hash()], {"text": "21"}, 2)
 
 
 def test_two_operations_may_be_the_frontier() -> None:
@@ -209,55 +188,47 @@ def test_a_replica_that_deleted_old_edits_still_sends_new_ones() -> None:
     assert a.view() == b.view()
 
 
-def strands_nothing(graph: Graph, heads: list[int]) -> bool:
-    """Brute-force check that the heads are concurrent and strand none of our operations."""
-    apart = all(graph.beyond([x for x in heads if x != one], (one,)) for one in heads)
-    return apart and not strands(graph, heads)
+PRINT_IMAGE = """
+from support.crdt.histories import shuffled_image
+print(shuffled_image({seed}, {order}).hex())
+"""
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_the_candidate_is_the_newest_frontier_that_strands_nothing(seed: int) -> None:
-    """The result is compared with a brute-force search over all sets of operations."""
-    random = Random(seed)
-    whole = merged(history(seed, count=random.randint(2, 8), replicas=random.randint(2, 4)))
-    if random.random() < 0.5:
-        whole.collect(whole.heads)
-        for _ in range(random.randint(0, 6)):
-            random_edit(whole, random.randrange(3), random)
-    graph = whole.graph
-    for count in range(graph.floor, len(graph) + 1):
-        among = range(graph.floor, count)
-        sets = [list(one) for size in range(1, 5) for one in combinations(among, size)]
-        able = [heads for heads in sets if strands_nothing(graph, heads)]
-        newest = max(able, key=lambda heads: len(graph.past(heads)), default=[])
-        assert candidate(graph, count) == newest
+@pytest.mark.parametrize("seed", range(6))
+def test_an_image_does_not_depend_on_the_order_of_arrival(seed: int) -> None:
+    images = {shuffled_image(seed, order) for order in range(4)}
+    assert len(images) == 1
 
 
-def test_a_document_with_only_concurrent_edits_has_a_frontier() -> None:
-    """Three authors write concurrently and then sync, so no single operation covers all others."""
-    people = [document() for _ in range(3)]
-    for _ in range(10):
-        operations = [typed(person, author, "x") for author, person in enumerate(people)]
-        for person in people:
-            for operation in operations:
-                person.receive(operation)
-    graph = people[0].graph
-    assert candidate(graph, 28) == [24, 25, 26], "the newest three that all of the last follow"
-    frontier = [graph.hashes[number] for number in (24, 25, 26)]
-    before = people[0].view()
-    for person in people:
-        assert person.collect(frontier) == []
-        assert person.view() == before
+@pytest.mark.slow
+def test_an_image_is_the_same_in_every_process() -> None:
+    """Sets and hashes of bytes are ordered differently in each process."""
+    digests = set()
+    for hash_seed in ("1", "2"):
+        done = subprocess.run(
+            [sys.executable, "-c", PRINT_IMAGE.format(seed=3, order=int(hash_seed))],
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=300,
+            env={"PYTHONHASHSEED": hash_seed, "PYTHONPATH": ":".join(sys.path), "PYTHONUTF8": "1"},
+        )
+        digests.add(done.stdout)
+    assert len(digests) == 1
 
 
-def test_versions_that_never_meet_have_no_frontier() -> None:
-    """Each author sees the other's edits one edit late. See docs/design/documents.md."""
-    ann, bob = document(), document()
-    ours, theirs = typed(ann, 0, "a"), typed(bob, 1, "b")
-    for _ in range(10):
-        late = ours, theirs
-        ours, theirs = typed(ann, 0, "a"), typed(bob, 1, "b")
-        ann.receive(late[1])
-        bob.receive(late[0])
-    ann.receive(theirs)
-    assert candidate(ann.graph, len(ann.graph) - 2) == []
+@pytest.mark.parametrize("seed", range(6))
+def test_a_replica_that_lacks_deleted_edits_catches_up_from_the_image(seed: int) -> None:
+    whole = merged(history(seed))
+    image = whole.image_input(whole.heads).image()
+    behind = document()
+    for operation in list(whole.operations())[:10]:
+        behind.receive(operation)
+    behind.adopt(image)
+    assert behind.view() == whole.view()
+    assert behind.heads == whole.heads
+    whole.adopt(image)
+    later = random_edit(whole, 0, Random(seed))
+    assert behind.receive(later).outcome == "applied"
+    assert behind.view() == whole.view()
+    assert behind.dump() == whole.dump()

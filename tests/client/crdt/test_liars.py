@@ -28,7 +28,7 @@ from dwcp.wire.documents.operations import (
     operation_signing_bytes,
 )
 from support.crdt.histories import random_edit
-from support.crdt.people import GENESIS, document, rules, signers
+from support.crdt.people import GENESIS, document, dots, rules, signers
 
 CAMPAIGNS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "8"))
 HONEST, LIARS = 3, 4
@@ -103,7 +103,7 @@ class Campaign:
 
     def forge(self, liar: int) -> None:
         """Invented operations: bad links, bad names, stolen bodies, mutated bytes."""
-        past = tuple(self.random.choice(self.kept).hash() for _ in range(2)) if self.kept else ()
+        past = dict.fromkeys(self.random.choice(self.kept) for _ in range(2) if self.kept)
         names = (self.random.randbytes(32),) if self.random.random() < 0.5 else ()
         edit = self.random.choice(
             [
@@ -113,8 +113,8 @@ class Campaign:
             ]
         )
         number = self.random.randint(1, 3)
-        heads = tuple(dict.fromkeys(past))
-        body = OperationBody("notes", 0, number, number, 0, heads, names, (edit,))
+        heads, claims = tuple(one.hash() for one in past), dots(past) + b"x" * 20 * len(names)
+        body = OperationBody("notes", 0, number, number, 0, heads, names, 0, 0, claims, (edit,))
         data = bytearray(msgspec.msgpack.encode(body))
         if self.kept and self.random.random() < 0.5:
             data = bytearray(self.random.choice(self.kept).body)

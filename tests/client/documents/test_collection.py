@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from dwcp import errors
 from dwcp.client import Client
+from dwcp.crdt import Document
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
 from dwcp.wire.documents.strategies import DocumentSettings
+from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents import frontier_voter
 from support.client.documents import Cluster, cluster, shows, typed
 from support.replica.wait import until
@@ -29,20 +33,15 @@ async def frontier_of(client: Client, document: str) -> Frontier | None:
     return agreed.frontier
 
 
-def lower_threshold(here: Cluster) -> None:
-    """Members vote to delete even a few edits."""
-    for replica in here.tasks.running.values():
-        running = replica.running
-        assert running is not None
-        running.documents.frontier_voter.worth_operations = EDITS
-
-
-async def collected(here: Cluster, floor: int) -> None:
-    for service in here.documents().values():
+async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> None:
+    """Wait until these members have forgotten all that they can."""
+    for store in (here.documents()[member].member.store for member in members):
         await until(
-            lambda r=service: r.member.store.find("notes").graph.floor >= floor,
+            lambda s=store: (
+                s.find("notes").graph.is_minimal and not list(s.find("notes").operations())
+            ),
             what="collected",
-            seconds=20,
+            seconds=30,
         )
 
 
@@ -51,7 +50,6 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
     tmp_path: Path,
 ) -> None:
     async with cluster(tmp_path) as here:
-        lower_threshold(here)
         async with here.client(0) as ann:
             mine = ann.doc("notes")
             for number in range(EDITS):
@@ -59,14 +57,14 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
             await mine.safe()
             assert await frontier_of(ann, "notes") is None
             await ann.set_document_settings(DocumentSettings((), 1))
-            await collected(here, EDITS)
+            await collected(here)
             images = {
                 service.member.store.find("notes").image for service in here.documents().values()
             }
             assert len(images) == 1
             frontier = await frontier_of(ann, "notes")
             assert frontier is not None
-            expected = mine.view()
+            expected: Any = mine.view()
         async with here.client(1) as bob:
             other = bob.doc("notes")
             await other.synced()
@@ -76,15 +74,14 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
         await here.restart()
         async with here.client(0) as ann:
             await shows(ann.doc("notes"), "later")
-            assert len(ann.doc("notes").document.graph) == EDITS + 1
+            assert ann.doc("notes").view() == {"body": f"{expected['body']}later"}
 
 
-async def test_offline_edits_below_the_frontier_are_rebased(tmp_path: Path) -> None:
+async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> None:
     """Bob edits an old version offline, and reconnects after that version was deleted."""
     (tmp_path / "replicas").mkdir()
     file = tmp_path / "bob.db"
     async with cluster(tmp_path / "replicas") as here, here.client(0) as ann:
-        lower_threshold(here)
         mine = ann.doc("notes")
         typed(mine, "shared ")
         await mine.safe()
@@ -98,7 +95,7 @@ async def test_offline_edits_below_the_frontier_are_rebased(tmp_path: Path) -> N
             typed(bob.doc("notes"), "of bob ")
             assert bob.doc("notes").status == "local"
         await ann.set_document_settings(DocumentSettings((), 1))
-        await collected(here, EDITS)
+        await collected(here)
         async with here.client(1, file) as bob:
             other = bob.doc("notes")
             await other.safe()
@@ -107,25 +104,24 @@ async def test_offline_edits_below_the_frontier_are_rebased(tmp_path: Path) -> N
             assert mine.view() == other.view()
         async with here.client(1, file) as bob:
             assert bob.doc("notes").status == "safe"
-            assert "of bob" in str(bob.doc("notes").view())
+            assert str(bob.doc("notes").view()).count("of bob") == 1
 
 
 @pytest.mark.slow
 async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path: Path) -> None:
     """Before anyone else votes, the liar votes for a different image and for unknown heads."""
     async with cluster(tmp_path) as here, here.client(0) as ann:
-        lower_threshold(here)
         mine = ann.doc("notes")
         for number in range(EDITS):
             typed(mine, f"{number} ")
         await mine.safe()
         liar = here.tasks.running["test-3"].running
         assert liar is not None
-        liar.documents.frontier_voter.worth_operations = 10 * EDITS
+        liar.documents.frontier_voter.check_every_s = 3600
         heads = tuple(sorted(mine.heads))
         lies = [Frontier(heads, bytes(32)), Frontier((bytes(32),), bytes(32))]
         for lie in lies:
-            liar.documents.frontier_voter._send_vote((), "notes", lie, 0.0)
+            liar.documents.frontier_voter.send_vote("notes", lie)
             await until(
                 lambda x=lie: any(
                     ("notes", x) in one.votes
@@ -134,7 +130,94 @@ async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path:
                 what="the lie is in the log",
             )
         await ann.set_document_settings(DocumentSettings((), 1))
-        await collected(here, EDITS)
-        agreed = await frontier_of(ann, "notes")
-        assert agreed is not None
-        assert (agreed.heads, agreed in lies) == (heads, False)
+        await collected(here, (0, 1, 2))
+        assert await frontier_of(ann, "notes") not in (None, *lies)
+        assert here.documents()[0].member.store.find("notes").view() == mine.view()
+
+
+@pytest.mark.slow
+async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
+    tmp_path: Path,
+) -> None:
+    """Members 2 and 3 confirm Bob's edit. Member 2 then loses it and votes. Bob never returns."""
+    async with cluster(tmp_path) as here, here.client(0, None, 0, 1) as ann:
+        mine = ann.doc("notes")
+        typed(mine, "shared ")
+        await mine.safe()
+        async with here.client(1, None, 2, 3) as bob:
+            await shows(bob.doc("notes"), "shared")
+            here.cut({0, 1}, {2}, {3})
+            typed(bob.doc("notes"), "of bob ")
+            await bob.doc("notes").safe()
+        liar = here.documents()[2]
+        liar.member.store.put(Document("notes", liar.member._rules))
+        liar.connected(0)
+        here.documents()[0].connected(2)
+        for number in range(EDITS):
+            typed(mine, f"{number} ")
+        await mine.safe()
+        await ann.set_document_settings(DocumentSettings((), 1))
+        await collected(here, (0, 1, 2))
+        assert "of bob" not in str(mine.view())
+        here.join()
+        await shows(mine, "of bob", timeout_s=30)
+        assert str(mine.view()).count("of bob") == 1
+
+
+@pytest.mark.slow
+async def test_with_default_settings_endless_editing_takes_no_more_memory_or_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two authors edit at the same time. One has a file, and the other restarts without one."""
+    monkeypatch.setattr(compaction, "WORTH_BYTES", 150_000)
+    (tmp_path / "replicas").mkdir()
+    async with cluster(tmp_path / "replicas") as here, here.client(0, tmp_path / "ann.db") as ann:
+        mine, member = ann.doc("notes"), here.documents()[0].member
+        sizes = []
+        for _ in range(8):
+            async with here.client(1) as bob:
+                for _ in range(12):
+                    for doc in (mine, bob.doc("notes")):
+                        with doc.edit() as edit:
+                            edit.delete("body", 0, edit.length("body", "text"))
+                            edit.insert("body", 0, "x" * 1000)
+                            edit.increment("edits")
+                await bob.doc("notes").safe()
+            await mine.safe()
+            for store in (member.store, mine._owner.store):
+                await until(
+                    lambda s=store: s.find("notes").operations_bytes < 150_000,
+                    what="it",
+                    seconds=30,
+                )
+            files = (member._file.path, tmp_path / "ann.db")
+            sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
+        await until(lambda: mine.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
+        for column in zip(*sizes, strict=True):
+            assert max(column[4:]) < 1.5 * max(column[:4]), sizes
+
+
+@pytest.mark.slow
+async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
+        mine, other = ann.doc("notes"), bob.doc("notes")
+        with mine.edit() as edit:
+            edit.set("large", "x" * 100_000)
+        await mine.safe()
+        for held in here.documents().values():
+            await until(lambda r=held: r.member.quotas.used_bytes > 100_000, what="it has the edit")
+            held.member.quotas.share_bytes = 180_000
+        await collected(here)  # early, because the share is nearly full
+        with mine.edit() as edit:
+            edit.set("title", "waits")
+        with pytest.raises(errors.TimedOut, match="share of the quota is full"):
+            await mine.safe(timeout_ms=2500)
+        metric, place = here.tasks.http.metric, here.tasks.places[0]
+        assert await metric(place, "dwcp_documents_share_bytes") == 180_000
+        assert await metric(place, "dwcp_documents_size_bytes") > 180_000
+        await other.synced()
+        with other.edit() as edit:
+            edit.remove("large")
+        await other.safe()
+        await mine.safe(timeout_ms=30_000)
+        await until(lambda: other.view() == {"title": "waits"}, what="the refused edit")

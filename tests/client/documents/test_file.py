@@ -161,3 +161,25 @@ def test_a_killed_writer_loses_nothing_that_it_acknowledged(tmp_path: Path) -> N
     assert not loaded.damaged
     assert len(again.graph) >= acknowledged + 1 > 200
     file.close()
+
+
+def test_a_compaction_gives_space_back_to_the_file_system(tmp_path: Path) -> None:
+    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    for _ in range(30):
+        with notes.edit(signers(4)[0], epoch=0) as edit:
+            edit.set("title", "x" * 100_000)
+    file.append(("notes", operation) for operation in notes.operations())
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) > 3_000_000
+    notes.collect(notes.heads)
+    notes.collect(())
+    file.replace(notes.parts())
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 250_000
+    file.close()
+
+
+def test_an_operation_that_was_saved_before_its_predecessor_is_loaded(tmp_path: Path) -> None:
+    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    first, second = write(notes, "a"), write(notes, "b")
+    file.append([("notes", second), ("notes", first)])
+    assert file.load(rules()).store.find("notes").view() == notes.view()
+    file.close()

@@ -40,6 +40,10 @@ RAISED_BY = {
         "dwcp_store_quota_bytes": "100 100 100 100",
     },
     "DWCPStoreFull": {"dwcp_store_full": "1 1 1 0"},
+    "DWCPDocumentsNearlyFull": {
+        "dwcp_documents_size_bytes": "81 0 0 0",
+        "dwcp_documents_share_bytes": "100 100 100 100",
+    },
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
     "DWCPViewChanges": {"dwcp_view_changes_total": "+1 +1 +1 +1"},
 }

@@ -143,7 +143,7 @@ def test_an_edit_that_only_one_honest_member_has_is_in_the_backup(
 
 
 def test_an_image_is_computed_if_no_member_has_followed_the_frontier_yet(tmp_path: Path) -> None:
-    held = has(copy("abcd", compacted=1))
+    held = has(copy("abcd"))
     texts, verified = restore(join(tmp_path, state("abc"), held, held, held, None))
     assert (texts, verified.warning) == ({"notes": "abcd"}, "")
 
@@ -152,6 +152,15 @@ def test_members_vouch_for_an_image_if_they_compact_during_the_backup(tmp_path: 
     held, lie = has(copy("abc", compacted=2)), has(copy("evil", compacted=4))
     texts, verified = restore(join(tmp_path, state("abcde"), lie, held, held, held))
     assert (texts, verified.warning) == ({"notes": "abc"}, "")
+
+
+@pytest.mark.parametrize("agreed", ["", "ab"])
+def test_a_member_that_lags_does_not_hide_a_newer_image(tmp_path: Path, agreed: str) -> None:
+    newer = copy("abcd", compacted=2)
+    newer.collect(newer.heads)
+    held, behind = has(newer), has(copy("ab", compacted=len(agreed)))
+    texts, verified = restore(join(tmp_path, state(agreed), behind, held, held, held))
+    assert (texts, verified.warning) == ({"notes": "abcd"}, "")
 
 
 def test_a_backup_says_if_it_may_lack_edits(tmp_path: Path) -> None:

@@ -162,7 +162,6 @@ class Expected:
 
 async def fill(world: World) -> Expected:
     for member in world.members():
-        member.documents.frontier_voter.worth_operations = len(OLD_TEXT)
         member.documents.frontier_voter.check_every_s = 0.2
     async with world.connect() as client:
         await client.set_document_settings(SETTINGS)

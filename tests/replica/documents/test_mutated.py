@@ -55,7 +55,7 @@ def _image(world: World) -> bytes:
     """Member 1's image of the document, which spans several parts."""
     whole = world.document(1)
     image = whole.image_input(whole.heads).image()
-    whole.collect(whole.heads, image)
+    whole.adopt(image)
     return image
 
 

@@ -7,6 +7,7 @@ from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetReques
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
+from support.client.documents import write
 from support.crdt.people import document, rules, signers
 
 
@@ -43,3 +44,24 @@ def limited(author_bytes: int) -> KeyStore:
     settings = DocumentSettings(author_bytes=author_bytes)
     keys.execute(StrategiesSetRequest(settings), 1000, bytes(32))
     return keys
+
+
+def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
+    notes, quotas = document("notes"), Quotas(Store(rules()))
+    insertion = write(notes, "text")
+    with notes.edit(signers(4)[0], epoch=0) as edit:
+        edit.remove("body")
+    removal = edit.operation
+    assert removal is not None
+    quotas.share_bytes = 100_000
+
+    def taken(used_bytes: int) -> list[int]:
+        quotas.used_bytes = used_bytes
+        cases = (([insertion], False), ([insertion, removal], False), ([insertion], True))
+        return [len(quotas.fitting(sent, from_member=is_member)) for sent, is_member in cases]
+
+    assert taken(90_000) == [1, 2, 1]
+    assert taken(100_000) == [0, 2, 1]
+    assert taken(115_000) == [0, 1, 1]
+    assert taken(125_000) == [0, 1, 0]
+    assert taken(150_000) == [0, 0, 0]

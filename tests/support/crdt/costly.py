@@ -25,14 +25,14 @@ from dwcp.wire.documents.operations import (
     Remove,
     operation_signing_bytes,
 )
-from support.crdt.people import GENESIS, signers
+from support.crdt.people import GENESIS, dots, signers
 
 History = list[list[Edit]]
 T = ("t",)
 
 
-def signed(body: bytes, author: int = 0) -> Operation:
-    signer = signers(4)[author]
+def signed(body: bytes, author: int = 0, count: int = 4) -> Operation:
+    signer = signers(count)[author]
     return Operation(signer.public_key, body, signer.sign(operation_signing_bytes(GENESIS, body)))
 
 
@@ -41,7 +41,9 @@ def operation(
 ) -> Operation:
     """An operation that claims to be its author's first, which is allowed any number of times."""
     heads = tuple(one.hash() for one in before)
-    body = OperationBody("notes", 0, 1, lamport, 0, heads, (), tuple(edits))
+    body = OperationBody(
+        "notes", 0, 1, lamport, 0, heads, (), 0, lamport, dots(before), tuple(edits)
+    )
     return signed(msgspec.msgpack.encode(body), author)
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
 
 from dwcp.crdt import Document, Rules
+from dwcp.crdt.coverage import dot_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.documents.operations import Operation, decode_operation_header
 
 GENESIS = b"g" * 32
 
@@ -40,3 +43,8 @@ def rules(members: Members | None = None) -> Rules:
 
 def document(name: str = "notes", members: Members | None = None) -> Document:
     return Document(name, rules(members))
+
+
+def dots(operations: Iterable[Operation]) -> bytes:
+    """What an operation with these predecessors has in `dots`."""
+    return b"".join(dot_of(one.author, decode_operation_header(one.body)) for one in operations)

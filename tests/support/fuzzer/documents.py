@@ -16,7 +16,6 @@ import msgspec
 
 from dwcp.crdt import Document, Resolutions, Rules, show
 from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.frontier import candidate
 from dwcp.documents._sync.strategies import choose
 from dwcp.documents.resolvers import cel_resolver
 from dwcp.wire.documents.operations import (
@@ -34,6 +33,7 @@ from dwcp.wire.documents.operations import (
 )
 from dwcp.wire.documents.strategies import StrategyName, StrategyRule, rule_problem
 from support.client.members import Members, signer
+from support.crdt.people import dots
 from support.fuzzer.report import Report, always
 from support.fuzzer.values import Values, dealt
 
@@ -101,7 +101,7 @@ class _Round:
         self.applied: dict[bytes, _SignedOperation] = {}
         self.kinds = (draw.choice(("text", "list")), "lww", *draw.sample(OTHER_KINDS, 4))
         self.strategies = dealt(draw, (*get_args(StrategyName), "Custom", "Custom"))
-        self.size_bytes = 0
+        self.size_bytes = self.stamp = 0
         self.path = draw.choice(PATHS)
 
     def run(self) -> None:
@@ -186,11 +186,9 @@ class _Round:
     def collect(self) -> None:
         document = self.document
         with self.report.measure("compacting a document", None, exempt=always):
-            numbers = candidate(document.graph, self.draw.randint(0, len(document.graph)))
-            if numbers:
-                before = document.view()
-                document.collect([document.graph.hashes[number] for number in numbers])
-                assert document.view() == before, "an image keeps the content"
+            before = document.view()
+            document.collect(document.heads)
+            assert document.view() == before, "an image keeps the content"
 
     # --- operations -------------------------------------------------------------------------------
 
@@ -229,7 +227,9 @@ class _Round:
         lamport = 1 + max((parent.lamport for parent in parents), default=0)
         names = tuple(parent.name for parent in parents)
         links = (counter, lamport, own[0] if own else 0, names[:MAX_HEADS], names[MAX_HEADS:])
-        operation = self.sign(author, OperationBody("a", 0, *links, edits))
+        self.stamp += 1
+        dot = (0, self.stamp, dots(parent.operation for parent in parents))
+        operation = self.sign(author, OperationBody("a", 0, *links, *dot, edits))
         inserted: Counter[tuple[Any, ...]] = Counter()
         for edit in edits:
             if type(edit) is Insert:

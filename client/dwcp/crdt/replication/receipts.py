@@ -11,7 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from dwcp.wire.documents.operations import Operation, Receipt, receipt_signing_bytes
+from dwcp.crdt.coverage import Coverage, dot_of
+from dwcp.wire.documents.operations import (
+    Operation,
+    Receipt,
+    decode_operation_header,
+    receipt_signing_bytes,
+)
 from dwcp.wire.quorum import faults
 from dwcp.wire.signing import SIGNATURE_BYTES, Scope, Signer, Verifier
 
@@ -64,6 +70,7 @@ class Outbox:
     voters: Voters
     verifier: Verifier
     refused: int = 0
+    doubtful: int = 0
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
     _safe: dict[bytes, None] = field(default_factory=dict)
 
@@ -75,6 +82,23 @@ class Outbox:
     def drop(self, operation: bytes) -> None:
         """Remove an operation, because it was repeated as a new one."""
         self._waiting.pop(operation, None)
+
+    def compacted(self, coverage: Coverage) -> list[bytes]:
+        """Remove the operations that an agreed image covers, and return their hashes.
+
+        They are safe, except for those of a forgotten session, which add to `doubtful`.
+        """
+        gone = []
+        for name, waiting in list(self._waiting.items()):
+            dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
+            if coverage.covers(dot):
+                gone.append(name)
+                del self._waiting[name]
+                if coverage.proves(dot):
+                    self._note_safe(name)
+                else:
+                    self.doubtful += 1
+        return gone
 
     def check_capacity(self) -> None:
         """Raise OutboxFull if too many operations wait already."""
@@ -112,10 +136,13 @@ class Outbox:
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]
-        self._safe[receipt.operation] = None
+        self._note_safe(receipt.operation)
+        return True
+
+    def _note_safe(self, operation: bytes) -> None:
+        self._safe[operation] = None
         if len(self._safe) > OUTBOX_MAX:
             del self._safe[next(iter(self._safe))]
-        return True
 
     def change_epoch(self, voters: Voters) -> None:
         """Count receipts of the new epoch's members. Operations that are already safe stay safe."""

@@ -222,6 +222,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
         tuple(wanted[:MAX_NEEDED]),
         state.their_state,
         retry,
+        graph.compactions,
     )
 
 

@@ -13,7 +13,9 @@ from contextlib import suppress
 from typing import Final
 
 from dwcp._net.ask import as_answered
+from dwcp.crdt import Document, Refused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
+from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.gossip import ImagePart, ImageRequest
 
 PART_S: Final = 5.0
@@ -26,6 +28,17 @@ class ImageFetcher:
     def __init__(self, send: Callable[[int, ImageRequest], None]) -> None:
         self._send = send
         self._asked: dict[tuple[int, ImageRequest], asyncio.Future[ImagePart]] = {}
+
+    async def obtain(
+        self, sources: Iterable[int], document: Document, frontier: Frontier
+    ) -> bytes | None:
+        """An agreed image: computed from the document's operations if possible, or else fetched."""
+        if frontier.number == document.compactions + 1:
+            with suppress(Refused):
+                image = await asyncio.to_thread(document.image_input(frontier.heads).image)
+                if image_digest(image) == frontier.image:
+                    return image
+        return await self.fetch(sources, document.name, frontier.image)
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
         """The image from the first source that has it; None when none does."""

@@ -17,7 +17,7 @@ import sqlite3
 import threading
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -29,6 +29,7 @@ from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from dwcp.wire.documents.operations import decode_operation
 
+_WAL_BYTES: Final = 1_048_576
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS documents(
     name TEXT PRIMARY KEY, image BLOB, evicted BLOB NOT NULL, crc INTEGER NOT NULL);
@@ -42,7 +43,7 @@ CREATE TABLE IF NOT EXISTS waiting(hash BLOB PRIMARY KEY) WITHOUT ROWID;
 
 
 Marks = tuple[tuple[float, bytes], ...]
-"""Unix times in seconds, each with the newest local operation at that time."""
+"""A member's running times in seconds, each with the newest local operation at that time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,11 @@ class DocumentFile:
         try:
             with _as_file_errors(path):
                 self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+                # Deleted rows give their space back, and the log shrinks after a large image.
+                self._db.execute("PRAGMA auto_vacuum=FULL")
                 self._db.execute("PRAGMA journal_mode=WAL")
+                self._db.execute(f"PRAGMA journal_size_limit={_WAL_BYTES}")
+                self._db.execute(f"PRAGMA wal_autocheckpoint={_WAL_BYTES // 4096}")
                 self._db.execute("PRAGMA synchronous=FULL")
                 self._db.executescript(_SCHEMA)
         except BaseException:
@@ -131,12 +136,9 @@ class DocumentFile:
             db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
 
     def replace(
-        self, dump: Dump, waiting: Iterable[bytes] = (), gone: Iterable[bytes] = ()
+        self, dump: Dump, gone: Iterable[bytes] = (), waiting: Iterable[bytes] = ()
     ) -> None:
-        """Replace a document's rows, after garbage collection or an author's eviction.
-
-        Deleted operations are removed from the outbox, and the given ones are added.
-        """
+        """Replace a document's rows after a compaction. `gone` leave the outbox, `waiting` join."""
         evicted = msgspec.msgpack.encode(dump.evicted)
         crc = zlib.crc32((dump.image or b"") + evicted)
         with self._transaction() as db:
@@ -152,6 +154,9 @@ class DocumentFile:
                     "INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)",
                     (dump.name, data, zlib.crc32(data)),
                 )
+        # Only a checkpoint shortens the file. Without room for it, the next one does.
+        with self._write_lock, suppress(sqlite3.Error):
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def ages(self) -> dict[str, Marks]:
         """Load what `keep_ages` stored, skipping damaged rows. Raises DocumentFileError."""

@@ -9,6 +9,9 @@ have the same version as the client.
 from __future__ import annotations
 
 import asyncio
+import logging
+import secrets
+import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,10 +20,11 @@ from typing import Any, Final
 
 from dwcp import errors
 from dwcp._net.connection import Connection
-from dwcp.crdt import Document, Operation, Outbox, Resolutions, Rules, Store, Voters
+from dwcp.crdt import Operation, Outbox, Resolutions, Rules, Store, Voters
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
+from dwcp.crdt.resign import resign
 from dwcp.documents._sync.failures import log_failure
 from dwcp.documents._sync.fetch_image import ImageFetcher
 from dwcp.documents._sync.file import DocumentFile
@@ -39,20 +43,20 @@ from dwcp.wire.documents.gossip import (
     decode_replica_gossip,
     encode_gossip,
 )
-from dwcp.wire.documents.operations import Receipt, SyncMessage, encode_document
+from dwcp.wire.documents.operations import STAMP_MAX, Receipt, SyncMessage, encode_document
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.records import Member, scope_of
 
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
+REASONS_MAX: Final = 32
 FOLLOW_MS: Final = 2_000
 """The timeout for fetching agreed values. After it, the request is retried later."""
 FOLLOW_S: Final = 60.0
 """The interval between checks of the agreed strategies."""
-FOLLOW_AGAIN_S: Final = 2.0
-STRANDED_TICKS: Final = 30
-"""Check the frontier if an edit stays local this long: it may have been made below it."""
+
+_log = logging.getLogger("dwcp")
 
 
 class Documents:
@@ -64,14 +68,19 @@ class Documents:
         self.resolutions = Resolutions()
         self.strategies = StrategyFollower(self.resolutions, hooks)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
-        self.frontiers = FrontierFollower(self, hooks, self._fetcher, lambda: self.epoch)
+        self.frontiers = FrontierFollower(self, hooks, self._fetcher)
         self._wakeup = asyncio.Event()
         self.denied: Counter[str] = Counter()
+        self.last_denial = ""
         self.log_route = LogRoute()
         self.by_log = self.by_gossip = 0
         """The numbers of operations that the log confirmed, and of edits gossiped instead."""
         self._authors = EpochAuthors(hooks.checker.records.records)
-        rules = Rules(hooks.genesis.hash(), hooks.verifier, self._authors, log_failure)
+        # A new session for each start: the file may be a copy, or there may be none.
+        session = secrets.randbelow(STAMP_MAX)
+        rules = Rules(
+            hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
+        )
         self._file = None if path is None else DocumentFile(path)
         loaded = None if self._file is None else self._file.load(rules)
         self.store = Store(rules) if loaded is None else loaded.store
@@ -82,7 +91,10 @@ class Documents:
         self._outboxes: dict[str, Outbox] = {}
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._open: set[str] = set()
+        self._behind: set[str] = set()
+        """The documents that may have a newer image."""
         self._unsaved: list[tuple[str, Operation]] = []
+        self._saving: list[tuple[str, Operation]] = []
         self._waiting_for_log: Counter[str] = Counter()
         self._sending: set[asyncio.Task[None]] = set()
         self._ticks = 0
@@ -96,6 +108,7 @@ class Documents:
         if name in self._open:
             return
         self._open.add(name)
+        self._behind.add(name)
         if len(self._open) == 1:
             self._hooks.start(self._run(), "dwcp-documents")
             self._hooks.start(self._follow_forever(), "dwcp-document-strategies")
@@ -172,7 +185,9 @@ class Documents:
         """Describe which members are connected."""
         members = self._hooks.checker.counted(self._connections)
         text = f"{len(self.connected_members())} of {len(members)} members connected"
-        return f"{text}; refused: {dict(self.denied)}" if self.denied else text
+        if self.denied:
+            text += f"; refused: {dict(self.denied)}"
+        return f"{text}; a member says: {self.last_denial!r}" if self.last_denial else text
 
     def outbox(self, name: str) -> Outbox:
         """The operations that wait for receipts."""
@@ -190,7 +205,9 @@ class Documents:
         # Save before sending. After a crash, the client would otherwise sign another operation with
         # the same counter, which looks like an attack.
         if self._file is not None:
-            self._file.append([(name, operation) for operation in operations], hashes)
+            own = [(name, operation) for operation in operations]
+            self._file.append([*self._saving, *self._unsaved, *own], hashes)  # with predecessors
+            self._saving, self._unsaved = [], []
         for operation in operations:
             self.outbox(name).add(operation)
         self._changed(name)
@@ -207,19 +224,34 @@ class Documents:
         connections = self._hooks.checker.counted(self._connections)
         return [member for member, connection in connections.items() if connection.up]
 
-    def save_rebased(
-        self, document: Document, stranded: Sequence[Operation], rebased: list[Operation]
-    ) -> None:
-        """Save a document after garbage collection, and send its rebased edits."""
-        name, outbox = document.name, self.outbox(document.name)
-        lost = [operation.hash() for operation in stranded]
+    def adopt(self, name: str, image: bytes | None, foreign: set[Operation]) -> None:
+        """Replace a document's operations by an agreed image. Later ones stay as they are.
+
+        `foreign` operations are from before a restore. Those that are not confirmed are repeated.
+        """
+        document, outbox = self.store.document(name), self.outbox(name)
+        document.adopt(image, foreign)
+        doubtful = outbox.doubtful
+        gone = outbox.compacted(document.graph.coverage)
+        left = [one for one in outbox.unsafe() if not document.has(one)]
+        if count := sum(not document.has(one) for one in foreign.difference(left)):
+            _log.warning(
+                "the cluster was restored from a backup that lacks %d edits of %r", count, name
+            )
+        if left:
+            document.drop_held()
+        repeated = resign(document, left, self.signer, self.epoch)
+        for operation in left:
+            outbox.drop(operation.hash())
+            gone.append(operation.hash())
+        for operation in repeated:
+            outbox.add(operation)
+        outbox.doubtful += len(left) - len(repeated)
+        if outbox.doubtful > doubtful:
+            _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
         self._unsaved = [item for item in self._unsaved if item[0] != name]
         if self._file is not None:
-            self._file.replace(document.parts(), [one.hash() for one in rebased], lost)
-        for one in lost:
-            outbox.drop(one)
-        for operation in rebased:
-            outbox.add(operation)
+            self._file.replace(document.parts(), gone, [one.hash() for one in repeated])
         self._changed(name)
         self._gossip(name)
 
@@ -237,13 +269,14 @@ class Documents:
 
     async def _follow_forever(self) -> None:
         while True:
-            await self.strategies.follow(FOLLOW_MS)
             self._wakeup.clear()
-            is_current = True
-            for name in sorted(self._open):
-                is_current &= await self.frontiers.follow(name, FOLLOW_MS)
+            await self.strategies.follow(FOLLOW_MS)
+            for name in sorted(self._behind):
+                self._behind.discard(name)
+                if not await self.frontiers.follow(name, FOLLOW_MS):
+                    self._behind.add(name)
             with suppress(TimeoutError):
-                async with asyncio.timeout(FOLLOW_S if is_current else FOLLOW_AGAIN_S):
+                async with asyncio.timeout(FOLLOW_S):
                     await self._wakeup.wait()
 
     def _connection(self, number: int, peer: Member) -> Connection[ReplicaGossip]:
@@ -342,8 +375,10 @@ class Documents:
                 self._on_receipt(message)
             case ImagePart():
                 self._fetcher.take(member, message)
-            case Denied(_, reason, _):
-                self.denied[reason] += 1
+            case Denied(_, reason, text):
+                # A liar could invent any number of reasons.
+                self.denied[reason if len(self.denied) < REASONS_MAX else "other"] += 1
+                self.last_denial = text
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
@@ -355,16 +390,19 @@ class Documents:
         heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())
         self._store_received(name, heard.applied)
         self._changed(name)
-        for epoch in self.store.find(name).held.epochs():
+        document = self.store.find(name)
+        if message.summary is not None and message.summary.compactions > document.compactions:
+            self._behind.add(name)  # only a hint: the log says which image is agreed
+        for epoch in document.held.epochs():
             self._hooks.heard_of(epoch)
 
     def _store_received(self, name: str, applied: Sequence[bytes]) -> None:
         """Queue received operations for the file, and notify the document's listeners."""
         if not applied:
             return
-        document = self.store.document(name)
-        operations = (document.operation(one) for one in applied)
-        self._unsaved += [(name, operation) for operation in operations if operation is not None]
+        if self._file is not None:
+            operations = map(self.store.document(name).operation, applied)
+            self._unsaved += [(name, one) for one in operations if one is not None]
         self._changed(name)
 
     def _on_receipt(self, receipt: Receipt) -> None:
@@ -397,13 +435,19 @@ class Documents:
             self.exchanges.tick(self.now_ms())
             self._ticks += 1
             if self._ticks % CLAIM_AGAIN_TICKS == 0:
+                if self._behind:
+                    self._wakeup.set()
                 for name, outbox in self._outboxes.items():
                     if outbox.unsafe():
-                        if self._ticks % STRANDED_TICKS == 0:
-                            self._wakeup.set()
                         self._request_receipts(name) if self._waiting_for_log[
                             name
                         ] else self._gossip(name)
             if self._unsaved and self._file is not None:
-                batch, self._unsaved = self._unsaved, []
-                await asyncio.to_thread(self._file.append, batch)
+                self._saving, self._unsaved = self._unsaved, []
+                await asyncio.to_thread(self._file.append, self._saving)
+                self._saving = []
+
+
+def _unix_ms() -> int:
+    """The stamp for a new edit. A wrong clock matters only as dwcp.crdt.coverage says."""
+    return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)

@@ -16,22 +16,26 @@ from msgspec import Meta, Struct
 from dwcp.wire.documents.operations import DocumentName
 from dwcp.wire.signing import Count, Hash, digest
 
-FRONTIER_HEADS_MAX: Final = 16
+FRONTIER_HEADS_MAX: Final = 64
 
 
 class Frontier(Struct, frozen=True, array_like=True):
-    """The version that an image replaces: its heads in ascending order, and the image's digest."""
+    """The version that an image replaces.
 
-    heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=FRONTIER_HEADS_MAX)]
+    `heads` ascend. Without any, the image only forgets more than the one before. `image` is the
+    digest, and `number` counts the document's frontiers from 1.
+    """
+
+    heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
     image: Hash
+    number: Count = 1
 
 
 class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
     """A member agrees to delete the operations up to this frontier.
 
-    The member holds all of them durably, they are old enough, and deleting them would strand no
-    operation that it knows (dwcp.crdt.frontier). `stamp_ms` is the member's clock (Unix
-    milliseconds). It must be higher than in the member's last vote.
+    The member holds all of them durably, and finds them due. `stamp_ms` must be higher than in the
+    member's last vote; it need not be a time.
     """
 
     stamp_ms: Count
@@ -40,7 +44,7 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
 
 
 class FrontierVoted(Struct, frozen=True, array_like=True, tag="frontier_vote"):
-    """The vote was accepted. It counts until the member's next vote for this document."""
+    """The vote was accepted. It counts until the document has its next frontier."""
 
 
 class FrontierGetRequest(Struct, frozen=True, array_like=True, tag="frontier_get"):

@@ -30,6 +30,8 @@ MAX_DEPTH: Final = 32
 MAX_FILTER_BYTES: Final = 32_768
 MAX_NEEDED: Final = 1024
 AMOUNT_MAX: Final = 2**53
+DOT_BYTES: Final = 20
+STAMP_MAX: Final = 2**48 - 1
 ROOT: Final = -1
 """A reference to the position before the first element of a sequence."""
 
@@ -91,12 +93,15 @@ class Discard(Struct, frozen=True, array_like=True, tag="discard"):
     over: tuple[Reference, ...] = ()
 
 
-class Insert(Struct, frozen=True, array_like=True, tag="ins"):
+class Insert(Struct, frozen=True, array_like=True, tag="ins", omit_defaults=True):
     """Insert a run of elements to the left or right of `parent`, as its children.
 
     See Weidner and Kleppmann 2023, "The Art of the Fugue", algorithm 1. Each further element is the
     right child of the one before it. `content` is a string for text, and a tuple of values for a
     list.
+
+    If compaction has forgotten `parent`, the run goes behind `after`, the visible element before a
+    left child. If that is forgotten too, it goes to the index `position`.
     """
 
     path: Path
@@ -104,6 +109,8 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     parent: Element
     right: bool
     content: str | tuple[Any, ...]
+    position: Offset = 0
+    after: Element | None = None
 
 
 class Delete(Struct, frozen=True, array_like=True, tag="del"):
@@ -138,6 +145,8 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and then one more than in `previous`.
     - `lamport` is one more than the highest value among the predecessors.
+    - `session` and `stamp` are the operation's dot, and `dots` has those of `heads + names`. By
+      them, a replica knows whether its image contains an operation (dwcp.crdt.coverage).
     """
 
     document: DocumentName
@@ -147,6 +156,9 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     previous: Annotated[int, Meta(ge=0, le=MAX_HEADS + MAX_NAMES)]
     heads: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HEADS)]
     names: Annotated[tuple[Hash, ...], Meta(max_length=MAX_NAMES)]
+    session: Annotated[int, Meta(ge=0, le=STAMP_MAX)]
+    stamp: Annotated[int, Meta(ge=0, le=STAMP_MAX)]
+    dots: Annotated[bytes, Meta(max_length=DOT_BYTES * (MAX_HEADS + MAX_NAMES))]
 
 
 class OperationBody(OperationHeader, frozen=True, array_like=True):
@@ -203,6 +215,7 @@ class Summary(Struct, frozen=True, array_like=True):
     - `need` asks for operations by their hashes.
     - `seen` is the `state` of the last summary received from the other side (zeros: none).
     - `retry` means that an answer is overdue, so messages sent since then must be considered lost.
+    - `compactions` is the number of the sender's image. It tells a client to look for a newer one.
     """
 
     state: Hash
@@ -212,6 +225,7 @@ class Summary(Struct, frozen=True, array_like=True):
     need: Annotated[tuple[Hash, ...], Meta(max_length=MAX_NEEDED)]
     seen: Hash
     retry: bool
+    compactions: Count = 0
 
 
 class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):

@@ -57,8 +57,8 @@ class DocumentSettings(Struct, frozen=True, array_like=True):
     """Settings for all documents.
 
     - `rules` choose the conflict strategies.
-    - `retention_s`: members may delete edits after this many seconds (0: never). The document's
-      content stays.
+    - `retention_s`: members delete edits after this many seconds (0: a week), and earlier if there
+      are many. The document's content stays.
     - `author_bytes`: the maximum size of one author's edits in all documents together (0: no
       limit). Members refuse more from clients.
     """

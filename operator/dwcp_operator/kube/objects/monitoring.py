@@ -113,6 +113,7 @@ def prometheus_rule(subject: Subject) -> Object:
                         *_alerts(subject),
                         *_store_alerts(subject),
                         _clock_alert(subject),
+                        _documents_alert(subject),
                         _internal_alert(subject),
                         _backup_alert(subject),
                         *_certificate_alerts(subject),
@@ -218,6 +219,17 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
         "1m",
         "warning",
         f"{where}: {{{{ $labels.pod }}}} is running out of disk space.",
+    )
+
+
+def _documents_alert(subject: Subject) -> Object:
+    of = f"{{{_labels(subject)}}}"
+    return _alert(
+        "DWCPDocumentsNearlyFull",
+        f"max(dwcp_documents_size_bytes{of} / dwcp_documents_share_bytes{of}) > 0.8",
+        "5m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: documents take over 80% of their share.",
     )
 
 

@@ -1,12 +1,12 @@
 """Votes for which old edits of documents can be deleted, and deletes them once members agree.
 
-    kept for long enough ──> candidate ──> image made on a thread  ──> vote ──log──> FrontierTable
-                                                                                         │
-    rows replaced <── collect, or fetch the image from another member   <── agreed <─────┘
+    due (documents.compaction) ──> image made on a thread ──> vote ──log──> FrontierTable
+                                                                                 │
+    rows replaced <── our own image, or one from another member <── agreed <─────┘
 
-A member joins another member's vote if it could have proposed the same frontier: it has stored all
-earlier operations for the retention time, and none of its operations would be stranded. Arrival
-times are wall-clock times, saved with the documents.
+A member votes for every frontier that it finds acceptable, so a liar cannot split the votes. It
+proposes one itself if there is none, or if those that there are find no quorum. Ages are measured
+in the time that this member has been running. No wall clock has a say.
 """
 
 from __future__ import annotations
@@ -15,32 +15,32 @@ import asyncio
 import logging
 import random
 import time
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.crdt import Document, Operation, Refused
-from dwcp.crdt.frontier import candidate, strands
+from dwcp.crdt import Document, Refused
 from dwcp.documents._sync.fetch_image import ImageFetcher
 from dwcp.documents._sync.file import Marks
-from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX, Frontier, FrontierVote, image_digest
+from dwcp.wire.documents.frontiers import Frontier, FrontierVote, image_digest
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.store import KeyStore
-from dwcp_replica.store.kv.frontiers import Votes
+from dwcp_replica.store.kv.frontiers import VOTES_MAX, Votes
 from dwcp_replica.store.member_operations import member_envelope
 
 CHECK_EVERY_S: Final = 5.0
-WORTH_OPERATIONS: Final = 256
-"""A frontier that deletes fewer operations is not worth a vote."""
 MARKS_MAX: Final = 64
-VOTE_AGAIN_S: Final = 30.0
-VOTE_PAUSE_S: Final = 0.2
+SAVE_CLOCK_S: Final = 60.0
+VOTE_PAUSE_S: Final = 0.1
 """The pause after a vote, so that many documents don't fill the member's request queue."""
-CACHED_IMAGES_MAX: Final = 8
-"""How many images are cached while they wait for a quorum. Others are recomputed."""
+DOCUMENTS_AT_ONCE: Final = VOTES_MAX // 4
+"""How many documents a member votes on in a round. All members choose in the same order."""
+_CLOCK: Final = ""
+"""The running time is saved like the ages of a document, under a name that none can have."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,8 +56,18 @@ class Agreed:
     @classmethod
     def of(cls, keys: KeyStore) -> Agreed:
         """Copy it from the store."""
-        frontiers = keys.frontiers
-        return cls(frontiers.all(), frontiers.votes(), keys.strategies.settings.retention_s)
+        retention_s = keys.strategies.settings.retention_s or compaction.RETENTION_S
+        return cls(keys.frontiers.all(), keys.frontiers.votes(), retention_s)
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The work on a document's next frontier: images' digests by heads, and the newest image."""
+
+    rounds: int = 0
+    proposed: tuple[bytes, ...] | None = None
+    digests: dict[tuple[bytes, ...], bytes] = field(default_factory=dict)
+    image: bytes = b""
 
 
 class Ages:
@@ -80,7 +90,7 @@ class Ages:
         marks = self._of(document.name)
         generation = self._generations.setdefault(document.name, document.generation)
         if generation != document.generation or (marks and marks[-1][0] > now_s):
-            marks.clear()  # renumbered, or the clock was set back
+            marks.clear()  # renumbered, or the saved running time was lost
             self._generations[document.name] = document.generation
         while len(marks) > 1 and now_s - marks[1][0] >= retention_s:
             marks.popleft()
@@ -115,155 +125,105 @@ class FrontierVoter:
         self._genesis = documents.genesis.hash()
         self._submit = submit
         self._metrics = metrics
-        self.worth_operations = WORTH_OPERATIONS
         self.check_every_s = CHECK_EVERY_S
         self._ages = Ages(documents.ages)
-        self._images: dict[str, tuple[tuple[bytes, ...], bytes]] = {}
-        self._voted: dict[str, tuple[Frontier, float]] = {}
-        self._checked: dict[str, tuple[object, ...]] = {}
-        self._stamp_ms = 0
+        self._attempts: dict[str, _Attempt] = {}
+        self._counter = 0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image(self._fetcher.take)
 
     async def run(self) -> None:
         """Check periodically, until cancelled."""
+        ages = self._documents.ages
+        saved_s = max((marks[-1][0] for marks in ages.values() if marks), default=0.0)
+        began_s = time.monotonic() - saved_s
         while True:
             await asyncio.sleep(self.check_every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
+            now_s = time.monotonic() - began_s
+            if now_s - saved_s >= SAVE_CLOCK_S and len(self._documents.store):
+                saved_s, ages[_CLOCK] = now_s, ((now_s, b""),)
+                await self._documents.keep_ages(_CLOCK, ages[_CLOCK])
             agreed = await self._agreed()
             if agreed is not None:
-                await self.round(agreed, time.time())
+                await self.round(agreed, now_s)
 
     async def round(self, agreed: Agreed, now_s: float) -> None:
-        """Apply the agreed frontiers, and then vote."""
-        for name, frontier in agreed.frontiers:
-            await self._follow(name, frontier)
-        retention_s = agreed.retention_s
-        if not retention_s:
-            return
-        for document in self._documents.store:
-            stamp_ms = self._stamp_ms
+        """Apply the agreed frontiers, and then vote. `now_s` is this member's running time."""
+        documents, retention_s = self._documents, agreed.retention_s
+        behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}
+        documents.make_room()
+        used = documents.quotas.used_bytes / documents.quotas.share_bytes
+        work: list[tuple[Document, compaction.Due]] = []
+        for document in documents.store:
             old = self._ages.count_old(document, now_s, retention_s)
-            if not self._documents.waits_for_disk(document):
-                marks = self._ages.mark(document, now_s, retention_s)
-                if marks is not None:
-                    await self._documents.keep_ages(document, marks)
-            # a failed operation is not in the graph, so we cannot tell whether it would be lost
-            if old - document.graph.floor >= self.worth_operations and not document.failed:
-                await self._vote(agreed, document, old, now_s)
-            await asyncio.sleep(0 if stamp_ms == self._stamp_ms else VOTE_PAUSE_S)
+            durable = documents.count_durable(document)
+            rounds = self._attempts.get(document.name, _Attempt()).rounds
+            due = compaction.due(document, old, durable, used, rounds)
+            if due is not None and document.name not in behind:
+                work.append((document, due))
+            if (marks := self._ages.mark(document, now_s, retention_s)) is not None:
+                await documents.keep_ages(document.name, marks)
+            await asyncio.sleep(0)
+        work.sort(key=lambda item: -item[0].operations_bytes.bit_length())
+        del work[DOCUMENTS_AT_ONCE:]
+        self._attempts = {one.name: self._attempts.get(one.name, _Attempt()) for one, _ in work}
+        for document, due in work:
+            try:
+                await self._vote(agreed.votes, document, due)
+            except Refused as error:
+                _log.error(
+                    "frontier-refused", extra={"document": document.name, "detail": str(error)}
+                )
 
     # --- voting ---------------------------------------------------------------------------------
 
-    async def _vote(self, agreed: Agreed, document: Document, old: int, now_s: float) -> None:
-        mine = self._documents.signer.public_key
-        votes = agreed.votes
-        claims = Counter(  # include ours, or two members could swap votes forever
-            frontier
-            for one in votes.values()
-            for name, frontier in one.votes
-            if name == document.name
-        )
-        graph, name = document.graph, document.name
-        own_votes = votes[mine].votes if mine in votes else ()
-        inputs = document.generation, len(graph), old, frozenset(claims.items())
-        if self._checked.get(name) == inputs:  # the check costs as much as there is to delete
-            if name in self._voted:
-                self._send_vote(own_votes, name, self._voted[name][0], now_s)
-            return
-        wanted: Frontier | None = None
-        for claim, _ in sorted(claims.items(), key=lambda item: (-item[1], item[0].image)):
-            if self._acceptable(document, claim.heads, old):
-                # Computed here, and not believed: a liar's image would replace the document's
-                # history for good.
-                if image_digest(await self._image_at(document, claim.heads)) != claim.image:
-                    _log.error("document-image-differs", extra={"document": document.name})
-                    continue
-                wanted = claim
-                break
-        else:
-            heads = tuple(sorted(graph.hashes[number] for number in candidate(graph, old)))
-            if heads and self._acceptable(document, heads, old):
-                wanted = Frontier(heads, image_digest(await self._image_at(document, heads)))
-        if wanted is not None:
-            self._send_vote(own_votes, name, wanted, now_s)
-        if not self._documents.waits_for_disk(document):
-            self._checked[name] = inputs
-
-    def _acceptable(self, document: Document, heads: Sequence[bytes], old: int) -> bool:
-        """True if all operations below these heads are old enough, and none would be stranded."""
-        graph = document.graph
-        numbers = [graph.numbers.get(name, old) for name in heads]
-        if len(heads) > FRONTIER_HEADS_MAX or max(numbers) >= old:
-            return False
-        if any(number < graph.floor for number in numbers) or self._documents.waits_for_disk(
-            document
-        ):
-            return False
-        try:
-            return not strands(graph, numbers) and bool(document.image_input(heads).operations)
-        except Refused:
-            return False
-
-    def _send_vote(
-        self,
-        own_votes: tuple[tuple[str, Frontier], ...],
-        document: str,
-        wanted: Frontier,
-        now_s: float,
+    async def _vote(
+        self, votes: dict[bytes, Votes], document: Document, due: compaction.Due
     ) -> None:
-        """Send a vote, unless it is already counted or in flight."""
-        if (document, wanted) in own_votes:
-            return
-        before = self._voted.get(document)
-        if before is not None and before[0] == wanted and 0 <= now_s - before[1] < VOTE_AGAIN_S:
-            return
-        self._voted[document] = wanted, now_s
-        self._stamp_ms = max(int(time.time() * 1000), self._stamp_ms + 1)
-        vote = FrontierVote(self._stamp_ms, document, wanted)
-        self._submit(member_envelope(self._genesis, self._documents.signer, vote))
+        name, attempt = document.name, self._attempts[document.name]
+        own = votes.get(self._documents.signer.public_key, Votes(0, ()))
+        self._counter = max(self._counter, own.stamp_ms)
+        # Only each member's newest vote: a liar must not make us compute any number of images.
+        newest = (dict(one.votes).get(name) for one in votes.values())
+        wanted = dict.fromkeys(one.heads for one in newest if one is not None)
+        if attempt.proposed is not None:
+            wanted[attempt.proposed] = None
+        acceptable = [heads for heads in wanted if compaction.is_acceptable(document, due, heads)]
+        attempt.rounds += 1
+        if not acceptable or not attempt.rounds % compaction.STALLED_ROUNDS:
+            attempt.proposed = compaction.proposal(document, due)
+            acceptable.append(attempt.proposed)
+        attempt.digests = {k: v for k, v in attempt.digests.items() if k in acceptable}
+        for heads in dict.fromkeys(acceptable):
+            # Computed here, and not believed: a liar's image would replace the document for good.
+            if heads not in attempt.digests:
+                attempt.image = await asyncio.to_thread(document.image_input(heads).image)
+                attempt.digests[heads] = image_digest(attempt.image)
+            frontier = Frontier(heads, attempt.digests[heads], document.compactions + 1)
+            if (name, frontier) not in own.votes:
+                self.send_vote(name, frontier)
+                await asyncio.sleep(VOTE_PAUSE_S)
 
-    async def _image_at(self, document: Document, heads: Sequence[bytes]) -> bytes:
-        """Compute the image at these heads, without blocking other work."""
-        known = self._images.get(document.name)
-        if known is None or known[0] != tuple(heads):
-            image = await asyncio.to_thread(document.image_input(heads).image)
-            known = self._images[document.name] = tuple(heads), image
-            while len(self._images) > CACHED_IMAGES_MAX:
-                del self._images[next(iter(self._images))]
-        return known[1]
+    def send_vote(self, document: str, frontier: Frontier) -> None:
+        """Send a vote to the log. If it gets lost, the next round repeats it."""
+        self._counter += 1
+        vote = FrontierVote(self._counter, document, frontier)
+        self._submit(member_envelope(self._genesis, self._documents.signer, vote))
 
     # --- following ------------------------------------------------------------------------------
 
-    async def _follow(self, name: str, frontier: Frontier) -> None:
+    async def _follow(self, name: str, frontier: Frontier) -> bool:
+        """Use the agreed image. Returns False if no member can supply it now."""
         document = self._documents.store.find(name)
-        graph = document.graph
-        if image_digest(document.image or b"") == frontier.image:
-            return
-        if all(graph.numbers.get(head, -1) >= graph.floor for head in frontier.heads):
-            try:
-                image = await self._image_at(document, frontier.heads)
-            except Refused as error:
-                _log.error("frontier-refused", extra={"document": name, "detail": str(error)})
-                return
-            if image_digest(image) != frontier.image:
-                _log.error("document-image-differs", extra={"document": name})
-                return
-            stranded = document.collect(frontier.heads, image)
-        else:
+        if document.compactions >= frontier.number:
+            return True
+        image: bytes | None = self._attempts.pop(name, _Attempt()).image
+        if image_digest(image or b"") != frontier.image:
             members = self._documents.gossip.members()
-            fetched = await self._fetcher.fetch(members, name, frontier.image)
-            if fetched is None:
-                return
-            document = self._documents.store.document(name)
-            stranded = document.adopt(fetched)
-        self._report_collection(document, stranded)
-        self._images.pop(name, None)
-        self._voted.pop(name, None)
-        self._checked.pop(name, None)
-        await self._documents.rewrite(document)
-
-    def _report_collection(self, document: Document, stranded: Sequence[Operation]) -> None:
+            image = await self._fetcher.obtain(members, document, frontier)
+        if image is None:
+            return False
+        await self._documents.adopt(name, image)
         self._metrics.document_collected.inc()
-        self._metrics.document_stranded.inc(len(stranded))
-        extra = {"document": document.name, "stranded": len(stranded)}
-        _log.info("document-collected", extra={**extra, "below": document.graph.floor})
+        _log.debug("document-collected", extra={"document": name, "number": frontier.number})
+        return True

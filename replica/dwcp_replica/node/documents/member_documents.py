@@ -44,6 +44,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.documents.gossip import (
     Claim,
     ClientGossip,
+    Denied,
     Digests,
     GossipMessage,
     Open,
@@ -55,11 +56,12 @@ from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
+from dwcp_replica.api.host import DocumentsFullError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import CatchUp
 from dwcp_replica.documents.gossip import CLIENTS
-from dwcp_replica.documents.quotas import Quotas
+from dwcp_replica.documents.quotas import FULL, Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.durable import DiskFailure, ForeignDirectory
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, Throttle
@@ -143,6 +145,7 @@ class MemberDocuments:
             # damaged operations are fetched again, and then count as new
             marks = ages.get(document.name, ())
             self.ages[document.name] = tuple(mark for mark in marks if mark[1] in document.graph)
+        self.ages.update({name: marks for name, marks in ages.items() if name not in self.store})
         if loaded.damaged:
             self._metrics.document_damage.inc(loaded.damaged)
             _log.error("documents-damaged", extra={"rows": loaded.damaged})
@@ -155,6 +158,7 @@ class MemberDocuments:
         """Add an epoch record, for signing receipts and checking authors."""
         self._authors.add(record)
         self._record = record
+        self.quotas.share_bytes = max(1, share_bytes(record.parameters.quota_bytes))
         self._chosen: Sequence[StrategyRule] | None = None  # Priority names clients
         keys = [member.identity for member in record.members]
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)
@@ -239,7 +243,12 @@ class MemberDocuments:
         self._sinks[link].receipt(receipt)
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
-        """Apply operations. Returns receipts for the valid ones, once they are durable."""
+        """Apply operations. Returns receipts for the valid ones, once they are durable.
+
+        Raises DocumentsFullError, without any change.
+        """
+        if len(self._fitting(document, operations)) < len(operations):
+            raise DocumentsFullError(FULL)
         for operation in operations:
             self._merge(document, partial(self.gossip.deliver, operation))
         names = [operation.hash() for operation in operations]
@@ -267,7 +276,7 @@ class MemberDocuments:
                 self._metrics.document_refused.labels("document").inc()
             elif not self.quotas.within([operation]):
                 self._metrics.document_refused.labels("quota").inc()
-            else:
+            elif self._fitting(request.document, [operation]):
                 self._merge(request.document, partial(self.gossip.deliver, operation))
 
     # --- readers --------------------------------------------------------------------------------
@@ -342,12 +351,35 @@ class MemberDocuments:
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
+        fitting = self._fitting(message.document, message.operations, from_member=link < CLIENTS)
+        if len(fitting) < len(message.operations):
+            message = msgspec.structs.replace(message, operations=fitting)
+            if link >= CLIENTS:
+                self.gossip.send_control(link, Denied(message.document, "full", FULL))
         receive = partial(self.gossip.receive, link, message, size_bytes, _now_ms())
         update = self._merge(message.document, receive)
         if link < CLIENTS and len(update.applied) < len(message.operations):
-            graph = self.store.find(message.document).graph
-            count = sum(operation.hash() not in graph for operation in message.operations)
+            document = self.store.find(message.document)
+            count = sum(not document.has(operation) for operation in message.operations)
             self._wasted.charge(link, count * CHECK_S, time.monotonic())
+
+    def _fitting(
+        self, document: str, operations: Sequence[Operation], *, from_member: bool = False
+    ) -> tuple[Operation, ...]:
+        """The operations that are here already, or fit the documents' share. Counts the others."""
+        stored = self.store.find(document)
+        new = [operation for operation in operations if not stored.has(operation)]
+        refused = set(new).difference(self.quotas.fitting(new, from_member=from_member))
+        if refused:
+            self._metrics.document_refused.labels("full").inc(len(refused))
+        return tuple(operation for operation in operations if operation not in refused)
+
+    def make_room(self) -> None:
+        """If the share is nearly full, drop waiting operations, which may wait forever."""
+        if self.quotas.used_bytes >= self.quotas.share_bytes * 7 // 8:
+            for document in self.store:
+                document.drop_held()
+                self.quotas.measure(document)
 
     def _merge(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
         """Do work that may apply operations to a document, and schedule these for saving."""
@@ -367,6 +399,8 @@ class MemberDocuments:
         """Schedule the applied operations for saving."""
         for reason in update.refused:
             self._metrics.document_refused.labels(reason).inc()
+        if update.document in self.store:
+            self.quotas.measure(self.store.document(update.document))
         if not update.applied:
             return
         document = self.store.document(update.document)
@@ -402,27 +436,35 @@ class MemberDocuments:
                 for _, operation in batch:
                     self._saved(operation.hash())
 
-    def waits_for_disk(self, document: Document) -> bool:
-        """True while a document has unsaved operations."""
-        return bool(self._pending) and any(name in document.graph for name in self._pending)
+    def count_durable(self, document: Document) -> int:
+        """The number of a document's first operations that are all on disk."""
+        graph = document.graph
+        count = len(graph)
+        while count > graph.floor and graph.hashes[count - 1] in self._pending:
+            count -= 1  # they are saved in order
+        return count
 
-    async def rewrite(self, document: Document) -> None:
-        """Replace a document's rows after garbage collection. Durable on return."""
-        covered = [operation for name, operation in self._unsaved if name == document.name]
-        self._unsaved = deque(item for item in self._unsaved if item[0] != document.name)
-        self.gossip.renewed(document.name)
+    async def adopt(self, name: str, image: bytes) -> None:
+        """Replace a document's operations by an agreed image. Durable on return."""
+        document = self.store.document(name)
+        held = [operation.hash() for operation in document.held]
+        document.adopt(image)
+        self._schedule_save(
+            DocumentUpdate(name, tuple(one for one in held if one in document.graph))
+        )
+        self.gossip.renewed(name)
         self.quotas.renew(document)
-        replace, loop = partial(self._file.replace, document.parts()), asyncio.get_running_loop()
-        await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, replace))
-        for operation in covered:
-            name = operation.hash()
-            if name not in document.graph:  # stranded: it gets no receipt
-                self._receipt_waiters.stranded(name)
-            self._saved(name)
+        if (moved := self._changes.pop(name, None)) is not None:
+            moved.set()
+        loop = asyncio.get_running_loop()
+        # Each try takes the newest parts, or it would delete rows that were added in between.
+        await self._retry_if_disk_full(
+            lambda: loop.run_in_executor(self._disk, self._file.replace, document.parts())
+        )
 
-    async def keep_ages(self, document: Document, marks: Marks) -> None:
+    async def keep_ages(self, name: str, marks: Marks) -> None:
         """Save the arrival times of a document's operations. Durable on return."""
-        keep = partial(self._file.keep_ages, document.name, marks)
+        keep = partial(self._file.keep_ages, name, marks)
         loop = asyncio.get_running_loop()
         await self._retry_if_disk_full(partial(loop.run_in_executor, self._disk, keep))
 

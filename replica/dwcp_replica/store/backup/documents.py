@@ -140,16 +140,11 @@ def time_of(witnesses: Sequence[Witness]) -> int:
     return median_high([one.at_ms for one in witnesses] or [0])
 
 
-def has_image(document: Document, frontier: Frontier | None) -> bool:
-    """True if the document starts from the image that the members have agreed on."""
-    return frontier is not None and image_digest(document.image or b"") == frontier.image
-
-
-def covers(document: Document, held: HeldVersion, frontier: Frontier | None) -> bool:
-    """True if the document has a witness's heads, or the agreed image has replaced its version."""
+def covers(document: Document, held: HeldVersion) -> bool:
+    """True if the document has a witness's heads, or a proven image has replaced its version."""
     if all(head in document.graph for head in held.heads):
         return True
-    return frontier is not None and held.image != frontier.image and has_image(document, frontier)
+    return document.image is not None and held.image != image_digest(document.image)
 
 
 class DocumentImporter:
@@ -241,7 +236,7 @@ class DocumentImporter:
         for operation in holding.operations:
             if reason := document.receive(operation).reason:
                 raise BackupFaultError(f"document {name!r} has an invalid edit ({reason})")
-        if not all(covers(document, held, frontier) for _, held in versions):
+        if not all(covers(document, held) for _, held in versions):
             raise BackupFaultError(f"document {name!r} lacks edits that the members had")
         self.store.put(document)
         return is_proven

@@ -1,7 +1,8 @@
 """Votes about which document operations can be deleted, and the frontiers that a quorum agreed on.
 
-Only members vote. For each member, the votes for the latest VOTES_MAX documents count. This limits
-the space that a lying member can use, without affecting other members.
+Only members vote, each for any number of frontiers. The first with a quorum becomes the document's
+next one. Each member's latest VOTES_MAX votes count. This limits the space that a lying member can
+use, without affecting other members.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Agreed(Struct, frozen=True, array_like=True):
 
 
 class Votes(Struct, frozen=True, array_like=True):
-    """A member's votes, the newest last, and the timestamp of its last vote."""
+    """A member's votes, the newest last, and the stamp of its last vote."""
 
     stamp_ms: int
     votes: tuple[tuple[str, Frontier], ...]
@@ -91,15 +92,20 @@ class FrontierTable:
         self._forget_former_members(record)
         data = self._records.get(VOTES + member)
         before = () if data is None else _decode_votes(data).votes
-        kept = [one for one in before if one[0] != vote.document]
-        kept.append((vote.document, vote.frontier))
+        cast = vote.document, vote.frontier
+        kept = [one for one in before if one != cast]
+        # An image is made from the one before it, so only the next number can be agreed.
+        last = self.agreed(vote.document)
+        if vote.frontier.number == 1 + (0 if last is None else last.number):
+            kept.append(cast)
         updated = Votes(vote.stamp_ms, tuple(kept[-VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
-        equal = sum((vote.document, vote.frontier) in one.votes for one in self.votes().values())
+        equal = sum(cast in one.votes for one in self.votes().values())
         # Replicas accept an image by this digest alone, and delete operations for it. So honest
         # members must be among the voters (documents.md, Deleting old edits).
         if equal >= quorum(len(record.members), record.trust):
             self._agree(vote.document, vote.frontier)
+            self._forget_votes(vote.document)
         return FrontierVoted()
 
     def restart(self, frontiers: Mapping[str, Frontier]) -> None:
@@ -112,6 +118,11 @@ class FrontierTable:
 
     def _agree(self, document: str, frontier: Frontier) -> None:
         self._records.set(_record_key(document), encode(Agreed(document, frontier)))
+
+    def _forget_votes(self, document: str) -> None:
+        for member, one in self.votes().items():
+            others = tuple(vote for vote in one.votes if vote[0] != document)
+            self._records.set(VOTES + member, encode(Votes(one.stamp_ms, others)))
 
     def _forget_former_members(self, record: EpochRecord) -> None:
         """Delete the votes of replicas that are no longer members."""

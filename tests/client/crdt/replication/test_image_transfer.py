@@ -57,7 +57,7 @@ def test_a_document_serves_only_its_current_image() -> None:
     image = whole.image_input(whole.heads).image()
     fetching = ImageDownload("notes", image_digest(image))
     assert images.part(fetching.ask()).total == 0
-    whole.collect(whole.heads, image)
+    whole.adopt(image)
     assert fetching.take(images.part(fetching.ask())) == image
     assert images.part(ImageDownload("notes", bytes(32)).ask()).total == 0
     assert images.part(ImageDownload("absent", image_digest(image)).ask()).total == 0

@@ -238,7 +238,7 @@ async def test_sending_an_operation_again_gets_no_early_receipt(tmp_path: Path) 
         member.connect(1, RecordingSink())
         member.take(1, FULL, 1000)
         assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
-        assert not member.waits_for_disk(member.store.document("notes"))
+        assert member.count_durable(member.store.document("notes")) == len(OPERATIONS)
 
 
 async def test_operations_are_saved_though_the_rest_of_their_message_fails(

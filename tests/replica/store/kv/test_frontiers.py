@@ -48,17 +48,27 @@ def test_a_quorum_of_equal_votes_decides_a_frontier(n: int) -> None:
     assert log.agreed("other") is None
 
 
-def test_a_replayed_vote_does_not_replace_a_newer_one() -> None:
+def test_a_replayed_vote_is_refused_and_a_member_may_vote_for_several_frontiers() -> None:
     log = Voting()
     for member in (0, 1):
+        log.vote(member)
         log.vote(member, ELSEWHERE)
-    late = unsigned_envelope(log.genesis.members[0].identity, FrontierVote(1, "notes", ELSEWHERE))
-    log.vote(0)
-    log.vote(2)
+    late = unsigned_envelope(log.genesis.members[0].identity, FrontierVote(1, "notes", HERE))
     ((again,),) = log.entry(late)
     assert isinstance(again, Failure | EnvelopeFailure)
-    log.vote(1)
+    log.vote(2)
     assert log.agreed() == HERE
+
+
+def test_only_the_next_frontier_of_a_document_can_be_agreed() -> None:
+    """Otherwise members would make different images from different ones, or go back."""
+    log = Voting()
+    second = msgspec.structs.replace(ELSEWHERE, number=2)
+    for frontier, agreed in ((second, None), (HERE, HERE), (ELSEWHERE, HERE), (second, second)):
+        for member in range(3):
+            log.vote(member, frontier)
+        assert log.agreed() == agreed
+    assert not any(one.votes for one in log.store.key_store.frontiers.votes().values())
 
 
 def test_a_former_members_vote_does_not_count() -> None:

@@ -1,0 +1,341 @@
+"""No compaction loses or repeats an edit, whenever it arrives, and images don't grow with time."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import msgspec
+import pytest
+
+from dwcp.crdt import (
+    Document,
+    Operation,
+    Outbox,
+    Resolutions,
+    Strategies,
+    ThreeWayMerge,
+    Voters,
+    show,
+)
+from dwcp.crdt import coverage as coverage_module
+from dwcp.crdt import document as document_module
+from dwcp.crdt.coverage import Coverage
+from dwcp.wire.documents.operations import decode_operation_body
+from dwcp.wire.signing import ZERO_HASH, Scope
+from support.crdt.costly import signed
+from support.crdt.histories import merged, random_edit, typed
+from support.crdt.people import VERIFIER, document, rules, signers
+
+CAMPAIGNS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "8"))
+LIAR = 3
+
+
+def started(session: int, now_ms: int = 0) -> Document:
+    """The empty copy of a program that has just started."""
+    return Document("notes", replace(rules(), session=session, now_ms=lambda: now_ms))
+
+
+def send(source: Document, target: Document) -> None:
+    for operation in list(source.operations()):
+        target.receive(operation)
+
+
+class Campaign:
+    """Three honest members, three honest authors, and a liar that is a member and an author.
+
+    An edit is confirmed as soon as one honest member has it, because the liar confirms everything.
+    Member 2 hears nothing for most of the time, and its authors never come back. The liar chooses
+    the frontiers among the operations of member 0, and repeats old operations.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.members = [document() for _ in range(3)]
+        self.authors = [started(number) for number in range(4)]
+        self.image: bytes | None = None
+        self.sent: list[Operation] = []
+        self.marks: dict[bytes, int] = {}
+        self.confirmed: set[int] = set()
+
+    def run(self) -> None:
+        steps = (
+            self.edit,
+            self.hand_in,
+            self.read,
+            self.gossip,
+            self.compact,
+            self.restart,
+            self.lie,
+        )
+        for step in self.random.choices(steps, (8, 5, 4, 2, 1.5, 0.7, 3), k=150):
+            step()
+        for _ in range(2):
+            for member in self.members:
+                self.follow(member)
+                for other in self.members:
+                    send(other, member)
+
+    def edit(self) -> None:
+        author, mark = self.random.randrange(LIAR), len(self.marks)
+        copy = self.authors[author]
+        random_edit(copy, author, self.random)
+        with copy.edit(signers(8)[author], 0) as edit:
+            edit.increment(("marks", str(mark)))
+            edit.insert("log", self.random.randint(0, edit.length("log", "list")), [mark])
+        assert edit.operation is not None
+        self.marks[edit.operation.hash()] = mark
+
+    def hand_in(self) -> None:
+        copy, member = self.random.choice(self.authors), self.random.choice(self.members)
+        for operation in list(copy.operations()):
+            self.sent.append(operation)
+            if member.receive(operation).outcome == "applied" and operation.hash() in self.marks:
+                self.confirmed.add(self.marks[operation.hash()])
+
+    def read(self) -> None:
+        copy = self.random.choice(self.authors)
+        if self.random.random() < 0.6:
+            self.follow(copy)
+        send(self.random.choice(self.members), copy)
+
+    def gossip(self) -> None:
+        self.follow(self.members[1])
+        send(*self.random.sample(self.members[:2], 2))
+
+    def compact(self) -> None:
+        first = self.members[0]
+        heads = first.graph.prefix_heads(self.random.randint(first.graph.floor, len(first.graph)))
+        self.image = first.image_input(heads).image()
+        other = self.members[1]
+        if other.image == first.image and all(head in other.graph for head in heads):
+            assert other.image_input(heads).image() == self.image, "members make the same image"
+        self.follow(first)
+
+    def follow(self, replica: Document) -> None:
+        if self.image is not None and replica.image != self.image:
+            replica.adopt(self.image)
+
+    def restart(self) -> None:
+        self.authors[self.random.randrange(LIAR)] = started(self.random.getrandbits(48))
+        self.members[1] = Document.restore(self.members[1].dump(), rules())
+
+    def lie(self) -> None:
+        """Repeat an old operation, and send one with a false stamp, Lamport time or dot."""
+        random, copy = self.random, self.authors[LIAR]
+        for operation in random.sample(self.sent, min(3, len(self.sent))):
+            random.choice(self.members).receive(operation)
+        body = decode_operation_body(random_edit(copy, LIAR, random).body)
+        false_dots = body.dots[20:] + body.dots[:20]
+        lies: list[dict[str, Any]] = [
+            {"stamp": random.randrange(40), "session": random.choice((LIAR, 9))},
+            {"lamport": random.choice((1, 2**62)), "session": 8},
+            {"dots": false_dots, "session": 7},
+        ]
+        data = msgspec.msgpack.encode(msgspec.structs.replace(body, **random.choice(lies)))
+        random.choice(self.members).receive(signed(data, LIAR, count=8))
+
+    def check(self) -> None:
+        first = self.members[0]
+        for member in self.members:
+            assert not member.failed
+            assert (member.heads, member.view()) == (first.heads, first.view()), "members differ"
+        counts: Any = first.get("marks", "map") or {}
+        assert set(counts.values()) <= {1}, "an edit counts twice"
+        assert self.confirmed <= set(map(int, counts)), "a confirmed edit is lost"
+        log: Any = first.get("log", "list") or []
+        assert Counter(log) == Counter(map(int, counts)), "an insertion is lost or repeated"
+
+
+def campaign(seed: int) -> None:
+    print(f"replay: DWCP_CRDT_EXAMPLES={seed + 1} pytest {__file__} -k 'confirmed and {seed}'")
+    one = Campaign(seed)
+    one.run()
+    one.check()
+
+
+@pytest.mark.parametrize("seed", range(CAMPAIGNS))
+def test_every_confirmed_edit_survives_compactions_exactly_once(seed: int) -> None:
+    campaign(seed)
+
+
+def _wait_for_forgotten(self: Document, body: Any) -> bytes | None:
+    return next((name for name in (*body.heads, *body.names) if name not in self.graph), None)
+
+
+BUGS: dict[str, tuple[object, str, Callable[..., Any]]] = {
+    "late edits are stranded": (Document, "_missing", _wait_for_forgotten),
+    "deleted edits are not recognized": (Document, "_covers", lambda *_: False),
+    "sessions are not told apart": (
+        document_module,
+        "dot_of",
+        lambda author, header: coverage_module.make_dot(author, 0, header.stamp),
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_campaign_catches_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*BUGS[bug])
+    with pytest.raises(AssertionError, match="lost|twice|differ"):  # noqa: PT012, RUF043
+        for seed in range(8):
+            campaign(seed)
+
+
+def churn(copy: Document, author: int, random: Random) -> Operation:
+    """An edit of every type, which leaves the content about as large as it was."""
+    with copy.edit(signers(8)[author], 0) as edit:
+        length = edit.length("text", "text")
+        edit.insert(
+            "text", random.choice((0, length, random.randint(0, length))), "abc"[author] * 2
+        )
+        while edit.length("text", "text") > 20:
+            edit.delete("text", random.randrange(edit.length("text", "text")))
+        edit.increment("count")
+        edit.set("title", random.random())
+        edit.add("tags", random.randrange(3))
+        key = str(random.getrandbits(30))
+        for old in list(copy.get("keys", "map") or ())[:2]:  # type: ignore[arg-type]
+            edit.remove(("keys", old))
+        edit.insert(("keys", key), 0, "x")
+    assert edit.operation is not None
+    return edit.operation
+
+
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_images_stay_small_and_change_no_view_though_versions_never_meet(seed: int) -> None:
+    """Each of two authors sees the other's edits one edit late. `whole` is never compacted."""
+    random, member, whole = Random(seed), document(), document()
+    authors, late = [started(0), started(1)], []  # type: ignore[var-annotated]
+    sizes = []
+    for step in range(1, 241):
+        new = [churn(copy, author, random) for author, copy in enumerate(authors)]
+        for copy in (member, whole, *authors):
+            for operation in late:
+                copy.receive(operation)
+        late = new
+        if step % 15 == 0:
+            member.collect(member.graph.prefix_heads(len(member.graph) - random.randrange(8)))
+            assert member.view() == whole.view()
+            sizes.append(len(member.image or b""))
+    assert max(sizes[8:]) < 1.3 * max(sizes[2:8])
+    member.collect(member.heads)
+    member.collect(())
+    assert member.view() == whole.view()
+    assert len(member.dump()) < 4000
+
+
+def test_a_removed_document_leaves_a_few_hundred_bytes() -> None:
+    notes, random = document(), Random(1)
+    for _ in range(50):
+        churn(notes, 0, random)
+    with notes.edit(signers(8)[0], 0) as edit:
+        for key in list(notes.state.root.children):
+            edit.remove(key)
+    old = list(notes.operations())
+    notes.collect(notes.heads)
+    assert not notes.graph.is_minimal
+    notes.collect(())
+    assert notes.graph.is_minimal
+    assert len(notes.dump()) < 300
+    assert {notes.receive(operation).outcome for operation in old} == {"known"}
+
+
+def forget(replica: Document) -> None:
+    replica.collect(replica.heads)
+    replica.collect(())
+
+
+def test_a_late_edit_merges_where_it_was_made() -> None:
+    here = document()
+    typed(here, 0, "shared")
+    away = merged([here])
+    with here.edit(signers(8)[0], 0) as edit:
+        edit.insert("text", 0, "here ")
+        edit.set("title", "here")
+    forget(here)
+    with away.edit(signers(8)[1], 0) as edit:
+        edit.insert("text", 3, "Bob")
+        edit.set("title", "away")
+    typed(away, 2, "Ann", 4)  # inside another author's late edit
+    send(away, here)
+    assert here.get("text", "text") == "here shaBAnnobred"
+    assert set(here.find("title", "lww").writes.values()) == {"here", "away"}  # type: ignore[union-attr]
+
+
+def test_a_late_insertion_into_forgotten_text_keeps_its_index() -> None:
+    here = document()
+    for at, part in enumerate(("ab", "cd", "ef")):
+        typed(here, 0, part, 2 * at)
+    away = merged([here])
+    with here.edit(signers(8)[0], 0) as edit:
+        edit.delete("text", 2, 2)
+    forget(here)
+    here.receive(typed(away, 1, "X", 3))
+    assert here.get("text", "text") == "abeXf"
+
+
+def test_a_late_removal_keeps_what_its_author_had_not_seen() -> None:
+    here = document()
+    with here.edit(signers(8)[0], 0) as edit:
+        edit.set(("plan", "seen"), 1)
+    away = merged([here])
+    with here.edit(signers(8)[0], 0) as edit:
+        edit.set(("plan", "unseen"), 2)
+    forget(here)
+    with away.edit(signers(8)[1], 0) as edit:
+        edit.remove("plan")
+    send(away, here)
+    assert here.view() == {"plan": {"unseen": 2}}
+
+
+def test_an_open_conflict_keeps_its_base() -> None:
+    def written(replica: Document, author: int, **value: int) -> Document:
+        with replica.edit(signers(8)[author], 0) as edit:
+            edit.set("size", dict(value))
+        return replica
+
+    base = written(document(), 0, x=1, y=1)
+    both = merged([written(merged([base]), 1, x=2, y=1), written(merged([base]), 2, x=1, y=2)])
+    forget(both)
+    strategies = Strategies()
+    strategies.below["", ()] = ThreeWayMerge()
+    assert show(both, Resolutions(strategies), 0) == {"size": {"x": 2, "y": 2}}
+
+
+def test_a_counter_keeps_a_sum_beyond_64_bits() -> None:
+    notes = document()
+    with notes.edit(signers(8)[0], 0) as edit:
+        for _ in range(2050):
+            edit.increment("count", -(2**53))
+    forget(notes)
+    assert notes.view() == {"count": -2050 * 2**53}
+
+
+def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An edit that is older than all listed sessions is never repeated, and never called safe."""
+    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 4)
+    member, sizes = document(), []
+    outbox = Outbox("notes", Voters(0, Scope(ZERO_HASH, ZERO_HASH), [bytes(32)] * 4), VERIFIER)
+    for session in range(1, 41):
+        copy = started(session, now_ms=1000 + session)
+        if member.image is not None:
+            copy.adopt(member.image)
+        with copy.edit(signers(8)[0], 0) as edit:
+            edit.increment("runs")
+        assert edit.operation is not None
+        outbox.add(edit.operation)
+        member.receive(edit.operation)
+        member.collect(member.heads)
+        sizes.append(len(member.image or b""))
+    for operation in outbox.unsafe():
+        assert member.receive(operation).outcome == "known"
+    assert member.view() == {"runs": 40}
+    assert sizes[-1] == sizes[10]
+    assert outbox.compacted(Coverage()) == []
+    assert (len(outbox.compacted(member.graph.coverage)), outbox.doubtful) == (40, 36)

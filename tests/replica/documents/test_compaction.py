@@ -1,0 +1,65 @@
+"""What a member finds due for compaction, and which frontiers of others it supports."""
+
+from __future__ import annotations
+
+import pytest
+
+from dwcp.crdt import Document
+from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
+from dwcp_replica.documents import compaction
+from dwcp_replica.documents.compaction import STALLED_ROUNDS, Due, due, is_acceptable, proposal
+from support.crdt.histories import merged, typed
+from support.crdt.people import document
+
+
+def edited(count: int) -> Document:
+    notes = document()
+    for _ in range(count):
+        typed(notes, 0)
+    return notes
+
+
+def test_edits_are_due_by_age_by_size_or_for_lack_of_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    notes = edited(20)
+    assert due(notes, old=0, durable=20, used=0.4, rounds=0) is None
+    assert due(notes, old=5, durable=20, used=0, rounds=0) == Due(5, 5)
+    assert due(notes, old=0, durable=19, used=0.5, rounds=0) == Due(19, 19)
+    monkeypatch.setattr(compaction, "WORTH_BYTES", notes.operations_bytes)
+    assert due(notes, old=0, durable=18, used=0, rounds=0) == Due(18, 18)
+
+
+def test_a_document_without_edits_is_compacted_only_once_more() -> None:
+    notes = edited(3)
+    notes.collect(notes.heads)
+    assert due(notes, old=0, durable=3, used=0, rounds=0) is None
+    assert due(notes, old=3, durable=3, used=0, rounds=0) == Due(3, 0)
+    assert proposal(notes, Due(3, 0)) == ()
+    notes.collect(())
+    assert due(notes, old=3, durable=3, used=1, rounds=0) is None
+
+
+def test_a_liars_frontier_may_be_neither_early_nor_tiny_nor_unknown() -> None:
+    notes = edited(20)
+    heads = [*notes.graph.hashes, bytes(32)]
+    accepted = [
+        at + 1 for at, head in enumerate(heads) if is_acceptable(notes, Due(10, 10), [head])
+    ]
+    assert accepted == [5, 6, 7, 8, 9, 10]
+    assert not is_acceptable(notes, Due(10, 10), ())
+
+
+def test_members_that_find_no_agreement_try_fewer_edits() -> None:
+    notes = edited(8)
+    tries = [due(notes, 8, 8, 0, step * STALLED_ROUNDS) for step in range(5)]
+    assert tries == [Due(8, wanted) for wanted in (8, 4, 2, 1, 8)]
+
+
+def test_an_author_with_many_heads_cannot_hold_up_the_others() -> None:
+    roots = [document() for _ in range(2 * FRONTIER_HEADS_MAX)]
+    for number, root in enumerate(roots):
+        typed(root, 1, str(number))
+    honest = edited(5)
+    notes = merged([*roots, honest])
+    heads = proposal(notes, Due(len(notes.graph), len(notes.graph)))
+    assert len(heads) == FRONTIER_HEADS_MAX
+    assert {*honest.heads, *roots[0].heads} <= set(heads)
