@@ -30,8 +30,10 @@ from dwcp_operator.backups.encryption import encrypt, read_key
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import Directory
+from dwcp_replica.consensus.epochs import past_epochs
 from support.backups.history import History, rows, run, times_of_writes
 from support.replica.backups import imported
+from support.replica.membership import reach
 
 pytestmark = pytest.mark.slow
 
@@ -294,3 +296,24 @@ def test_a_series_deletes_only_its_own_backups(history: History) -> None:
     before, after = ({p.name for p in (history.root / d).iterdir()} for d in ("good", "shared"))
     (difference,) = before ^ after
     assert "_weekly-" in difference
+
+
+async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(past_epochs, "RECENT_MAX", 1)
+    async with History(tmp_path) as cluster:
+        (to := tmp_path / "backups").mkdir()
+        await cluster.begin()
+        await cluster.write(1)
+        await cluster.create(to, "--incremental", 1)
+        members = [one.running for one in cluster.running.values() if one.running is not None]
+        records = cluster.writer.records
+        while records.current.epoch < 2 or any(one.engine.chain.record(1) for one in members):
+            order = cluster.operator.order(records, records.current.members)
+            await cluster.operator.post(cluster.places, "orders", order)
+            await reach(cluster.http, cluster.places, records.current.epoch + 1)
+            await cluster.writer.follow(cluster.http, cluster.places[0])
+            await cluster.write(15)
+        assert "warning" not in await cluster.create(to, "--incremental", 1)
+    assert len(list(to.glob("*Z.dwcpbackup"))) == 1, "the second one is not a full backup"
