@@ -18,7 +18,6 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, Self
@@ -28,6 +27,7 @@ from dwcp.wire.backup import (
     BackupDamagedError,
     BackupEnd,
     BackupEntries,
+    BackupEpochs,
     BackupHead,
     BackupLinks,
     BackupPart,
@@ -37,11 +37,13 @@ from dwcp.wire.backup import (
     parts_of,
 )
 from dwcp.wire.chain import Entry
+from dwcp.wire.envelope import Batch
 from dwcp.wire.records import Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.first_revision import first_revision
+from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.machines import load_machine
@@ -50,6 +52,8 @@ from dwcp_replica.store.backup.documents import time_of
 from dwcp_runtime.files import replacing
 
 CLOCK_SKEW_S_MAX: Final = 300
+
+LINKS_PER_PART: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +118,7 @@ class Replay:
         """How often the files so far have listed the documents."""
         self._genesis = genesis
         self._at_ms = at_ms
+        self._cut = None if at_ms is None else TimeCut(at_ms)
         self._out = out
         self._ends_s = ends_s
         self.end = BackupEnd(None)
@@ -181,6 +186,8 @@ class Replay:
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
         if time.monotonic() > self._ends_s:
             raise BackupError("its chain takes too long to verify: take full backups more often")
+        if self._cut is not None and not isinstance(part, BackupEntries | BackupEpochs):
+            yield from self._leave_out(self._cut.take_undecided())
         match part:
             case BackupHead():
                 # Anybody can create a cluster, and sign a backup that is valid for its genesis.
@@ -190,10 +197,10 @@ class Replay:
                         f"not to {self._genesis.hex()}"
                     )
                 if part.checkpoint is not None:  # fail before the state is read
-                    self._check_start(batch_of(Entry(part.checkpoint.header, part.body)).wall_ms)
+                    self._begin_after(batch_of(Entry(part.checkpoint.header, part.body)))
                 yield part
-            case BackupEntries(entries) if self._at_ms is not None:
-                yield from self._split(entries, self._at_ms)
+            case BackupEntries(entries) if self._cut is not None:
+                yield from self._split(entries, self._cut)
             case BackupEnd():
                 self.importer.prove(part)
                 self._check_start(self.importer.wall_ms)
@@ -217,20 +224,31 @@ class Replay:
             raise BackupError("it begins after that time")
         return False  # documents are never deleted, so there were none before either
 
+    def _begin_after(self, batch: Batch) -> None:
+        self._check_start(batch.wall_ms)
+        if self._cut is not None:
+            self._cut.follow(batch)
+
     def _check_start(self, wall_ms: int) -> None:
         if self._at_ms is not None and wall_ms > self._at_ms:
             raise BackupError("it begins after that time")
 
-    def _split(self, entries: tuple[Entry, ...], at_ms: int) -> Iterator[BackupPart]:
+    def _split(self, entries: tuple[Entry, ...], cut: TimeCut) -> Iterator[BackupPart]:
+        after = list(entries)
         if not self._reached:
             if self.is_cut:  # headers have no time: they could hide writes before `at_ms`
                 raise BackupError("entries are missing")
-            before = tuple(takewhile(lambda entry: batch_of(entry).wall_ms <= at_ms, entries))
-            yield BackupEntries(before)
-            entries = entries[len(before) :]
-        if entries:
+            before, after = cut.split([(entry, batch_of(entry)) for entry in entries])
+            # Entries of earlier parts go one by one, so that no part grows beyond its limit.
+            held = max(0, len(before) - len(entries))
+            yield from (BackupEntries((entry,)) for entry in before[:held])
+            yield BackupEntries(tuple(before[held:]))
+        yield from self._leave_out(after)
+
+    def _leave_out(self, entries: list[Entry]) -> Iterator[BackupPart]:
+        for start in range(0, len(entries), LINKS_PER_PART):
             self._reached = True
-            yield BackupLinks(tuple(entry.header for entry in entries))
+            yield BackupLinks(tuple(one.header for one in entries[start : start + LINKS_PER_PART]))
 
     def _use(self, part: BackupPart) -> None:
         self.importer.take(part)

@@ -24,6 +24,7 @@ from dwcp.wire.backup import (
     parts_of,
 )
 from dwcp.wire.chain import Entry
+from dwcp.wire.envelope import Batch
 from dwcp.wire.epochs import Records
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.encryption import encrypt, read_key
@@ -31,9 +32,11 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.consensus.epochs import past_epochs
+from dwcp_replica.store.store import ROOT, Root, Store
 from support.backups.history import History, rows, run, times_of_writes
 from support.replica.backups import imported
 from support.replica.membership import reach
+from support.store.driver import GENESIS
 
 pytestmark = pytest.mark.slow
 
@@ -317,3 +320,18 @@ async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
             await cluster.write(15)
         assert "warning" not in await cluster.create(to, "--incremental", 1)
     assert len(list(to.glob("*Z.dwcpbackup"))) == 1, "the second one is not a full backup"
+
+
+def test_the_agreed_time_continues_after_a_restore(
+    history: History, catalog: Catalog, tmp_path: Path
+) -> None:
+    """The entries of the new cluster count from 0 again."""
+    point = at(max(times_of_writes(catalog).values()) - 1)
+    run("export", tmp_path, *history.options, *point, "--to", tmp_path / "out")
+    records = imported((tmp_path / "out").read_bytes())._records
+    root = msgspec.msgpack.decode(records.get(ROOT) or b"", type=Root)
+    records.set(ROOT, msgspec.msgpack.encode(msgspec.structs.replace(root, genesis=GENESIS.hash())))
+    records.set_target(None)
+    store = Store(GENESIS, records=records)
+    store.apply(1, Batch(7, ()))
+    assert store.stamp_ms == root.stamp_ms + 7 > 7
