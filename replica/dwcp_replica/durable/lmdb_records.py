@@ -374,7 +374,7 @@ class LmdbRecords:
                 self._grow()
             except lmdb.PanicError as error:
                 raise DiskFailure(f"the state cannot be written: {error}") from error
-            except lmdb.Error as error:
+            except (lmdb.Error, DiskFull) as error:
                 # LMDB reports a short write as an I/O error. Changes that are not committed stay in
                 # memory.
                 self._abort_write()

@@ -15,6 +15,7 @@ from typing import Final
 
 SPARE: Final = "spare"
 _BLOCK_BYTES: Final = 512
+_UNKNOWN_BYTES: Final = 1024**4
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,8 @@ class Space:
 def measure(directory: Path) -> Space:
     """Measure the file system of a data directory. Raises OSError."""
     usage = shutil.disk_usage(directory)
+    if not usage.total:  # some network file systems report no size
+        return Space(_UNKNOWN_BYTES, _UNKNOWN_BYTES, 0)
     return Space(usage.total, usage.free, _allocated_bytes(directory / SPARE))
 
 

@@ -100,8 +100,12 @@ class StateDirectory:
             if error.errno in NO_SPACE:
                 raise DiskFull(f"no room for the state in {path}: free some") from error
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
-        directory.sync()
-        directory._check_at_start()
+        try:
+            directory.sync()
+            directory._check_at_start()
+        except DiskFull:
+            directory.records.close()
+            raise
         return directory
 
     # --- damage ----------------------------------------------------------------------------------
@@ -144,7 +148,7 @@ class StateDirectory:
         return not self.is_copying and (self._is_synced or self.on_commit is None)
 
     def before_commit(self) -> None:
-        """Make sure that the last commit is durable. Raises DiskFailure."""
+        """Make sure that the last commit is durable. Raises DiskFull and DiskFailure."""
         self.is_copying = False
         self.sync()
 
@@ -157,7 +161,7 @@ class StateDirectory:
     # --- syncing ---------------------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Make the last commit durable. Can run in any thread. Raises DiskFailure."""
+        """Make the last commit durable. Can run in any thread. Raises DiskFull and DiskFailure."""
         with self._syncing:
             # Never retry: the kernel may have dropped the pages, and report success next time.
             if self._failure is not None:
@@ -182,11 +186,16 @@ class StateDirectory:
         self._write_header(hashlib.sha256(saved).digest() + saved)
 
     def _write_header(self, data: bytes) -> None:
-        """Overwrite the file in place, which needs no free space."""
-        with (self.path / _HEADER).open("r+b") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
+        """Overwrite the file in place. On most file systems, that needs no free space."""
+        try:
+            with (self.path / _HEADER).open("r+b") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            raise DiskFull(f"no room to sync the state in {self.path}") from error
 
     # --- defragmenting ---------------------------------------------------------------------------
 
@@ -200,8 +209,8 @@ class StateDirectory:
 
         Raises DiskFull and DiskFailure.
         """
-        self.sync()
         try:
+            self.sync()
             (self.path / _COPY).mkdir()
             self.records.copy_to(self.path / _COPY)
             with (self.path / _COPY / DATA).open("rb") as file:
@@ -246,6 +255,8 @@ class StateDirectory:
         try:
             if self._failure is None:
                 self.sync()
+        except DiskFull:
+            pass  # the log still reaches back to the commit before
         finally:
             self.records.close()
             self.remove_copy()

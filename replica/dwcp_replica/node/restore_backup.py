@@ -100,6 +100,7 @@ def _import_backup(
         # of the file could choose this member's state.
         _check_origin(origin, importer.origin)
         importer.settle(signed.record)
+        state.sync()
     finally:
         state.close()
     with closing(DocumentFile(directory.documents_path)) as file:

@@ -32,6 +32,10 @@ def check_full_disk() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     directory = StateDirectory.open(Path("state"))
     before = written(directory, 0, 100)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, hard))  # as if overwriting needed room too
+    with pytest.raises(DiskFull, match="no room to sync"):
+        directory.sync()
+    assert not directory.records.commit()
     resource.setrlimit(resource.RLIMIT_FSIZE, (512 * 1024, hard))
     for number in range(2000):
         directory.records.set(b"big%d" % number, bytes(1000))

@@ -70,7 +70,10 @@ class LogCompactor:
     def set_limits(self, shares: Shares, *, is_low: bool) -> None:
         """Follow the volume's budget. While space is low, the log is cut more often."""
         enough_bytes = self._log_bytes or shares.log_growth_bytes
-        self._enough_bytes = enough_bytes // 4 if is_low else enough_bytes
+        sooner_bytes = max(
+            enough_bytes // 4, self._kept_bytes // 2
+        )  # each cut copies what it keeps
+        self._enough_bytes = min(enough_bytes, sooner_bytes) if is_low else enough_bytes
         self._is_low = is_low
         self.archive.limit_bytes = 2 * shares.evidence_bytes
 
@@ -139,11 +142,11 @@ class LogCompactor:
     async def _remove(self, segment: int, saved: int, disk: Executor) -> None:
         wal = self._wal
         assert wal is not None, "it has started over"
-        # After a crash of the machine, only the old segments could rebuild an unsynced state.
-        await asyncio.to_thread(self._state.sync)
         before = wal.total_bytes
         retention_bytes = 0 if self._is_low else self._retention_bytes
         try:
+            # After a crash of the machine, only the old segments could rebuild an unsynced state.
+            await asyncio.to_thread(self._state.sync)
             # Reading the segments takes long, so it must not delay the writes of the disk's thread.
             await asyncio.to_thread(self.archive.add, wal.segments_before(segment), wal.binding)
             await asyncio.get_running_loop().run_in_executor(

@@ -100,7 +100,12 @@ class VolumeKeeper:
         while True:
             await self._committed.wait()
             self._committed.clear()
-            await asyncio.get_running_loop().run_in_executor(self._threads, self._state.sync)
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._threads, self._state.sync)
+            except DiskFull:
+                self._release_spare()
+                await asyncio.sleep(POLL_S)
+                self._committed.set()
             self._woken.set()
             self._engine.resume()
 
