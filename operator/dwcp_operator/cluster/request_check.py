@@ -81,10 +81,10 @@ class RequestCheck:
 
 async def _ask(client: Client, timeout_ms: int) -> RequestResult:
     try:
-        status = (await client.store_status(timeout_ms=timeout_ms)).status
+        await client.store_status(timeout_ms=timeout_ms)
     except errors.Refused as error:
         # Otherwise one user of this client's key could make the whole cluster look unavailable.
         return RequestResult(problem=None if error.code in ABOUT_THE_CLIENT else str(error))
     except (errors.TimedOut, errors.NotEnoughReplies):
         return RequestResult(problem=f"it got no answer within {timeout_ms / 1000:g} s")
-    return RequestResult(is_full="NOSPACE" in status.alarms)
+    return RequestResult()

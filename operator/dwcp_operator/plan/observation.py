@@ -253,11 +253,10 @@ class MemberObserved:
 class RequestResult:
     """What became of a request that the operator sent through the log.
 
-    `problem` says why it did not get through. `is_full` means that the store refuses writes.
+    `problem` says why it did not get through.
     """
 
     problem: str | None = None
-    is_full: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

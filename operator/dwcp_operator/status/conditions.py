@@ -151,7 +151,9 @@ def summary(seen: Situation) -> str:
     if len(seen.good) < quorum(seen.n):
         return f"No quorum: {len(seen.good)} of {seen.n} members vote"
     if (request := seen.observed.request) != RequestResult():
-        return "Starting" if request is None else "Full" if request.is_full else "Requests fail"
+        return "Starting" if request is None else "Requests fail"
+    if _is_full(seen):
+        return "Full"
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
     if down:
@@ -186,7 +188,7 @@ def _available(seen: Situation) -> Verdict:
     if not seen.begun:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
     if seen.agreed.view is not None and len(seen.good) >= need:
-        return _accepts_writes(seen.observed.request, f"{votes} in view {seen.agreed.view}")
+        return _accepts_writes(seen, f"{votes} in view {seen.agreed.view}")
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
     what = (
@@ -195,14 +197,17 @@ def _available(seen: Situation) -> Verdict:
     return "False", Reason.QUORUM_LOST, f"{what} are permanently lost"
 
 
-def _accepts_writes(request: RequestResult | None, votes: str) -> Verdict:
-    if request is None:
+def _is_full(seen: Situation) -> bool:
+    return seen.agreed.store is not None and seen.agreed.store.full
+
+
+def _accepts_writes(seen: Situation, votes: str) -> Verdict:
+    if (request := seen.observed.request) is None:
         return "False", Reason.CHECKING, f"{votes}, and a first request is under way"
     if request.problem is not None:
         return "False", Reason.REQUESTS_FAIL, f"{votes}, but a request failed: {request.problem}"
-    if request.is_full:
-        advice = "delete keys, or enlarge the volumes and the quota"
-        return "False", Reason.STORE_FULL, f"{votes}, but the store is full (NOSPACE): {advice}"
+    if _is_full(seen):
+        return "False", Reason.STORE_FULL, f"{votes}, but {_store_full(seen)[2]}"
     return "True", Reason.REQUESTS_SUCCEED, f"{votes}, and requests get through"
 
 

@@ -52,6 +52,7 @@ def test_overwrites_go_on_and_a_full_store_recovers(tmp_path: Path) -> None:
 
         asyncio.run(fill(local.root, "a/"))
         wait_for("NoSpace")
+        assert local.condition("Available")["reason"] == "StoreFull"
         assert local.here("get", "a/0")
         local.here("del", "a/", "--prefix")
         local.here("put", "small", "works")

@@ -498,7 +498,6 @@ def test_the_reference_explains_every_reason() -> None:
     [
         (None, "Checking", "Starting"),
         (RequestResult(problem="it got no answer"), "RequestsFail", "Requests fail"),
-        (RequestResult(is_full=True), "StoreFull", "Full"),
     ],
 )
 def test_votes_alone_do_not_make_a_cluster_available(
