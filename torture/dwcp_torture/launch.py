@@ -58,6 +58,7 @@ def _manifest(replicas: int, seed: int, namespace: str) -> DWCPCluster:
                 "replicas": replicas,
                 "trust": "Crash" if is_crash_only else "Byzantine",
                 "fastReads": not is_crash_only and seed % 2 == 1,
+                "quota": "16Mi",  # small enough to be reached within seconds
             },
         }
     )

@@ -4,7 +4,7 @@ Time is cut into rounds, each with its own keys. In a round several tasks of two
 and swap values of few keys, while both clients watch them. At the end of a round all keys are read
 once more, the watches catch up, and the history is checked and forgotten. So memory does not grow,
 however long this runs. Each client also keeps a ledger: keys that only one task writes, so that it
-knows which value must be found.
+knows which value must be found. Both edit one document, and a new client must get all their edits.
 
 Reports are lines of JSON on stdout (`Report`). Closing stdin starts the final checks.
 """
@@ -31,6 +31,7 @@ from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.wire.operations import Compare, KeyValue, PutRequest, RangeRequest, RangeResponse
+from dwcp_torture.documents import Author, lost_edits
 from dwcp_torture.history import Operation, WatchEvent, stale_reads, watch_faults
 
 CLIENTS: Final = 2
@@ -52,6 +53,7 @@ FAULTS_MAX: Final = 20
 LEDGER_KEYS: Final = 2_000
 PAGE: Final = 500
 PREFIX: Final = "torture/"
+LEDGER_PREFIX: Final = "torture-ledger/"
 
 
 class Report(Struct, frozen=True, omit_defaults=True):
@@ -83,7 +85,7 @@ class LoadProgress:
     """Counts what was done, and reports the gaps between acknowledged writes."""
 
     def __init__(self, emit: Emit) -> None:
-        self.counts = {"writes": 0, "reads": 0, "events": 0, "unanswered": 0}
+        self.counts = {"writes": 0, "reads": 0, "events": 0, "edits": 0, "unanswered": 0}
         self._emit = emit
         self._written_s = time.monotonic()
         self._quiet_until_s = 0.0
@@ -229,7 +231,7 @@ class Ledger:
 
     def __init__(self, client: Client, name: str, progress: LoadProgress) -> None:
         self._client = client
-        self._prefix = f"torture-ledger/{name}/"
+        self._prefix = f"{LEDGER_PREFIX}{name}/"
         self._progress = progress
         self._values: dict[str, str] = {}
 
@@ -269,6 +271,7 @@ class Ledger:
                 return await send()
             except (errors.NotExecuted, errors.Indeterminate):
                 self._progress.unanswered()
+                await asyncio.sleep(PAUSE_S)
 
     async def read_all(self) -> None:
         """Read every key back. Raises ViolationError."""
@@ -291,10 +294,14 @@ class Ledger:
 
 
 class RoundWatch:
-    """One watch of all rounds, from the next revision on. `events` are those of this round."""
+    """One watch of all rounds, from the next revision on. `events` are those of this round.
+
+    `has_gap` says that the watch was told of compacted events in this round.
+    """
 
     def __init__(self, client: Client, revision: int, progress: LoadProgress) -> None:
         self.events: list[WatchEvent] = []
+        self.has_gap = False
         self._client = client
         self._revision = revision
         self._progress = progress
@@ -303,16 +310,23 @@ class RoundWatch:
     async def run(self) -> None:
         """Collect events until cancelled. Occasionally, resume with a new watch."""
         while True:
-            until_s = time.monotonic() + 1.5 * ROUND_S
-            async with self._client.watch(
-                PREFIX, prefix_end(PREFIX), start_revision=self._revision + 1, progress=True
-            ) as watch:
-                while time.monotonic() < until_s:
-                    try:
-                        async with asyncio.timeout(0.5):
-                            self._take(await anext(watch))
-                    except TimeoutError:
-                        watch.request_progress()
+            try:
+                await self._watch(time.monotonic() + 1.5 * ROUND_S)
+            except errors.Compacted as error:
+                if error.compact_revision <= self._revision + 1:
+                    raise ViolationError(f"a watch at {self._revision} was told: {error}") from None
+                self._revision, self.has_gap = error.compact_revision - 1, True
+
+    async def _watch(self, until_s: float) -> None:
+        async with self._client.watch(
+            PREFIX, prefix_end(PREFIX), start_revision=self._revision + 1, progress=True
+        ) as watch:
+            while time.monotonic() < until_s:
+                try:
+                    async with asyncio.timeout(0.5):
+                        self._take(await anext(watch))
+                except TimeoutError:
+                    watch.request_progress()
 
     def _take(self, response: WatchResponse) -> None:
         self._revision = response.revision
@@ -351,6 +365,7 @@ class Load:
         self._progress = LoadProgress(emit)
         self._stop = asyncio.Event()
         self._watches: list[RoundWatch] = []
+        self._authors = [Author(client, str(n)) for n, client in enumerate(clients)]
 
     def stop(self) -> None:
         """Stop the load, and start the final checks."""
@@ -366,6 +381,7 @@ class Load:
             background = [group.create_task(one.run()) for one in self._watches]
             background.append(group.create_task(self._count()))
             writing = [group.create_task(one.work(self._dice, self._stop)) for one in ledgers]
+            writing += [group.create_task(self._edit(author)) for author in self._authors]
             number = 0
             while not self._stop.is_set():
                 number += 1
@@ -377,6 +393,19 @@ class Load:
                 await ledger.read_all()
             for task in background:
                 task.cancel()
+
+    async def _edit(self, author: Author) -> None:
+        while not self._stop.is_set():
+            if not self._progress.is_quiet:
+                await author.edit(SILENCE_S_MAX)
+                self._progress.counts["edits"] += 1
+            await asyncio.sleep(PAUSE_S)
+
+    async def check_document(self, reader: Client) -> None:
+        """Check that a new client gets each confirmed edit once. Raises ViolationError."""
+        confirmed = {author.name: author.confirmed for author in self._authors}
+        if lost := await lost_edits(reader, confirmed, SILENCE_S_MAX, exact=True):
+            raise ViolationError("\n".join(lost))
 
     async def _count(self) -> None:
         while True:
@@ -403,9 +432,10 @@ class Load:
         shown: list[WatchEvent] = []
         for watch in self._watches:
             events = [event for event in watch.events if event.key.startswith(round_.prefix)]
-            if wrong := watch_faults(round_.operations, events):
+            if not watch.has_gap and (wrong := watch_faults(round_.operations, events)):
                 faults, shown = faults + wrong, events
             watch.events.clear()
+            watch.has_gap = False
         if faults:
             for call in round_.operations:
                 self._emit(Report(operation=call))
@@ -439,6 +469,8 @@ async def run(directory: Path, seed: str, emit: Emit) -> None:
         loop.add_reader(0, read)
         try:
             await load.run()
+            async with Client.from_directory(directory, documents=False) as reader:
+                await load.check_document(reader)
         except* (ViolationError, errors.DWCPError) as group:
             for error in leaves(group):
                 emit(Report(fault=f"{error}"))

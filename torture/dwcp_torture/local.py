@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import os
 import resource
 import shutil
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -31,16 +33,21 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import is_available
+from dwcp_torture import data_faults
 from dwcp_torture.links import CUT, Links, make_room_for_proxies
 from dwcp_torture.logs import Logs
 from dwcp_torture.processes import Processes
 from dwcp_torture.schedule import Fault, Scope, TortureError
+from dwcp_torture.wall_clocks import WallClocks
+from dwcp_torture.wall_clocks.sitecustomize import OTHERS
 
 START_S_MAX: Final = 180.0
 CHANGE_S_MAX: Final = 90
 """How long a switch or a replacement may take while a member is broken."""
 ASK_S_MAX: Final = 3.0
 LIES: Final = ("lie", "equivocate", "wrong-replies", "silent", "lying-state")
+DATA_FILES: Final = ("state/live/data.mdb", "documents.db")
+YEAR_S: Final = 365 * 86_400
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("raft", "pbft")
 
 
@@ -69,6 +76,15 @@ class LocalCluster:
             Fault("slow links", 3, Scope.MEMBER, self._slow_links),
             Fault("cut links", 3, Scope.MEMBER, self._cut_links),
             Fault("full disk", 3, Scope.MEMBER, self._fill_disk),
+            Fault("clock jumped", 2, Scope.MEMBER, self._jump_clock),
+            Fault("all clocks jumped", 2, Scope.NOBODY, self._jump_clock),
+            Fault("damaged log", 2, Scope.MEMBER, self._damage_log, ends_process=True),
+            Fault("damaged data", 1, Scope.MEMBER, self._damage_data, ends_process=True),
+            Fault("compacted", 1, Scope.ALL, partial(data_faults.overflow_history, self._layout)),
+            Fault("full store", 1, Scope.ALL, partial(data_faults.fill_store, self._layout)),
+            Fault(
+                "backup restored", 1, Scope.ALL, partial(data_faults.restore_backup, self._layout)
+            ),
             Fault("replaced", 1, Scope.MEMBER, self._replace, ends_process=True),
             Fault("all killed", 1, Scope.ALL, self._kill_all),
             Fault("quorum frozen", 1, Scope.ALL, self._freeze_quorum),
@@ -87,7 +103,9 @@ class LocalCluster:
         """Start the cluster, and wait until it is available."""
         layout, lock = prepare(self._layout.root, self._wanted)
         make_room_for_proxies(layout)
-        control.start_detached(layout, lock, allow_strategies=True)
+        control.start_detached(
+            layout, lock, allow_strategies=True, variables=self._clocks.environment()
+        )
         lock.release()
         self._running = asyncio.create_task(self._links.follow(layout))
         until_s = time.monotonic() + START_S_MAX
@@ -98,6 +116,7 @@ class LocalCluster:
 
     def stop(self) -> None:
         """Stop all processes, including frozen ones."""
+        data_faults.stop_restored(self._layout)
         if self._layout.cluster_file.exists():
             for process in self._processes.of(m.name for m in self._cluster.members).values():
                 with suppress(psutil.Error):
@@ -110,6 +129,7 @@ class LocalCluster:
             *(sys.executable, "-P", "-m", "dwcp_torture.load", str(self._layout.root), seed),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
+            env=os.environ | self._clocks.environment(),
             start_new_session=True,  # Ctrl-C is ours to handle
         )
 
@@ -131,6 +151,10 @@ class LocalCluster:
     async def unplanned(self) -> list[str]:
         """The members' crashes since the last call."""
         return self._logs.unplanned()
+
+    @property
+    def _clocks(self) -> WallClocks:
+        return WallClocks(self._layout.root / "clocks")
 
     @property
     def _cluster(self) -> ClusterFile:
@@ -213,6 +237,41 @@ class LocalCluster:
         finally:
             with suppress(ProcessLookupError):
                 resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (hard_limit, hard_limit))
+
+    async def _damage_log(self, name: str, dice: Random) -> None:
+        """The cluster must heal by itself, with a new epoch or a new member."""
+        await self._damage(name, "wal/*.seg", dice)
+
+    async def _damage_data(self, name: str, dice: Random) -> None:
+        """Damage the state or the documents. The member may stop or err, and is then replaced."""
+        self._logs.excuse(name)
+        self.liars.add(name)
+        await self._damage(name, dice.choice(DATA_FILES), dice)
+        await asyncio.sleep(dice.uniform(4.0, 10.0))
+        await self._replace(name, dice)
+
+    async def _damage(self, name: str, pattern: str, dice: Random) -> None:
+        """Flip a byte of a member's file or cut the file short, and kill the member."""
+        async with self._frozen([name]):
+            path = dice.choice(sorted(self._layout.volume(name).glob(pattern)))
+            with path.open("r+b") as file:
+                at = dice.randrange(file.seek(0, os.SEEK_END))
+                if dice.random() < 0.5:
+                    file.truncate(at)
+                else:
+                    os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 0xFF]), at)
+            self._kill_these([name])
+
+    # --- clocks ------------------------------------------------------------------------------
+
+    async def _jump_clock(self, name: str, dice: Random) -> None:
+        """Set the clock of a member wrong, or without a name, those of all processes."""
+        who = name or OTHERS
+        self._clocks.shift(dice.choice((-1, 1)) * round(_seconds(dice, 10, YEAR_S)), who)
+        try:
+            await asyncio.sleep(_seconds(dice, 0.5, 8.0))
+        finally:
+            self._clocks.reset(who)
 
     # --- members and protocols ---------------------------------------------------------------
 

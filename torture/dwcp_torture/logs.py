@@ -27,6 +27,11 @@ class Logs:
         self._read: dict[Path, tuple[int, int]] = {}
         """For each log: the bytes read, and the time of its last rotation."""
         self._kills: Counter[str] = Counter()
+        self._excused: set[str] = set()
+
+    def excuse(self, name: str) -> None:
+        """Note that this member may stop or log errors from now on, until it is replaced."""
+        self._excused.add(name)
 
     def expect_kill(self, name: str) -> None:
         """Note that this member is about to be killed on purpose."""
@@ -40,7 +45,8 @@ class Logs:
             if ended is not None and not self._is_planned(ended):
                 problems.append(line)
         for path in sorted((self._layout.root / "logs").glob("*.log")):
-            problems += (line for line in self._added(path) if _is_fault(line))
+            if path.stem not in self._excused:
+                problems += (line for line in self._added(path) if _is_fault(line))
         return problems
 
     def _is_planned(self, ended: re.Match[str]) -> bool:
@@ -49,7 +55,7 @@ class Logs:
             self._kills[name] -= 1
             return True
         # Only the supervisor sends SIGTERM. A member that is still starting cannot handle it yet.
-        return code == "0" or number == str(SIGTERM)
+        return code == "0" or number == str(SIGTERM) or name in self._excused
 
     def _added(self, path: Path) -> list[str]:
         """The lines added since the last read, including rotated ones (`files.rotate`)."""

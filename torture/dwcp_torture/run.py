@@ -46,7 +46,7 @@ class Result:
         done = (
             f"{self.injected} faults in {self.lasted_s / 60:.0f} min; "
             f"{counts.get('writes', 0)} writes, {counts.get('reads', 0)} reads, "
-            f"{counts.get('events', 0)} events watched"
+            f"{counts.get('events', 0)} events watched, {counts.get('edits', 0)} edits"
         )
         if not self.problems:
             return f"Passed: nothing lost, nothing stale, no member crashed. {done}."

@@ -54,8 +54,9 @@ def torture(
 ) -> None:
     """Break a throw-away cluster at random, and check that nothing is lost or stale.
 
-    Starts a cluster on this machine, lets clients read, write and watch, and meanwhile kills,
-    freezes and cuts off members, fills their disks, lets them lie and replaces them. Exit code 0
+    Starts a cluster on this machine, lets clients read, write, watch and edit, and meanwhile kills,
+    freezes and cuts off members, fills their disks, damages their files, sets their clocks wrong,
+    lets them lie and replaces them. It also fills the store, and restores a backup. Exit code 0
     means that every check passed. Otherwise the logs and the history stay in the directory.
     """
     from dwcp_torture.launch import run_torture

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -245,7 +246,12 @@ async def run_here(
 
 
 def start_detached(
-    layout: Layout, lock: Lock, *, allow_strategies: bool, gateway_port: int | None = None
+    layout: Layout,
+    lock: Lock,
+    *,
+    allow_strategies: bool,
+    gateway_port: int | None = None,
+    variables: Mapping[str, str] | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
     forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
@@ -264,6 +270,7 @@ def start_detached(
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
+            env={**os.environ, **(variables or {})},
             start_new_session=True,
             pass_fds=(lock.fileno(),),
         )

@@ -33,6 +33,7 @@ def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
     assert result["passed"]
     assert sum(fault["times"] for fault in result["faults"]) >= 3
     assert min(result["counts"][what] for what in ("writes", "reads", "events")) > 100
+    assert result["counts"]["edits"] > 20
     assert list(tmp_path.iterdir()) == []
     assert left_running(tmp_path) == []
 

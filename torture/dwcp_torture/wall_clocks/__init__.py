@@ -1,7 +1,7 @@
 """Shifts the wall clocks of running Python processes, without root and without a compiler.
 
 The product has no code for this. Processes that are started with `environment` load
-sitecustomize.py from this folder, so only whoever starts a process can shift its clock.
+sitecustomize.py from this folder, so only the parent of a process can shift its clock.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class WallClocks:
         """Set a member's clock ahead, or else those of all processes without their own shift."""
         replace_file(self._directory / member, str(by_s).encode(), sync=False)
 
-    def reset(self) -> None:
-        """Set all clocks right."""
-        for file in self._directory.iterdir():
+    def reset(self, member: str = "*") -> None:
+        """Take back one shift, or all."""
+        for file in self._directory.glob(member):
             file.unlink()

@@ -1,0 +1,138 @@
+"""Faults that act on a local cluster's data: too much history, too many keys, and a restore."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.keys import prefix_end
+from dwcp.wire.codes import Code
+from dwcp_operator.backups.attempt import Attempt, Policy
+from dwcp_operator.backups.catalog import Catalog
+from dwcp_operator.backups.download import NotTakenError
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.storage import open_storage
+from dwcp_operator.local import control
+from dwcp_operator.local.errors import LocalError
+from dwcp_operator.local.layout import Layout, open_layout, prepare
+from dwcp_operator.resource.cluster import BackupSource, Bootstrap
+from dwcp_torture.documents import edit_counts, lost_edits
+from dwcp_torture.load import LEDGER_PREFIX
+from dwcp_torture.schedule import TortureError
+
+PREFIX: Final = "torture-large/"
+VALUE_BYTES: Final = 250_000
+STEP_S_MAX: Final = 90
+_FAILURES: Final = (errors.DWCPError, LocalError, BackupError, NotTakenError, TimeoutError)
+
+
+@asynccontextmanager
+async def _client(layout: Layout, doing: str) -> AsyncIterator[Client]:
+    """A client whose failures are a TortureError: no other fault runs at the same time."""
+    try:
+        async with Client.from_directory(
+            layout.root, deadline_ms=STEP_S_MAX * 1000, documents=False
+        ) as client:
+            yield client
+    except _FAILURES as error:
+        raise TortureError(f"{doing} failed: {error!r}") from None
+
+
+async def overflow_history(layout: Layout, _name: str, dice: Random) -> None:
+    """Overwrite one key with more than the quota holds. The store must compact by itself."""
+    async with _client(layout, "overwriting one key") as client:
+        quota_bytes = (await client.store_status()).status.quota_bytes
+        for _ in range(quota_bytes // VALUE_BYTES + 10):
+            await client.put(PREFIX, dice.randbytes(VALUE_BYTES))
+        await client.delete(PREFIX)
+
+
+async def fill_store(layout: Layout, _name: str, dice: Random) -> None:
+    """Add keys until the store refuses them. Reads and deletes must work, and then writes again."""
+    async with _client(layout, "filling the store") as client:
+        quota_bytes = (await client.store_status()).status.quota_bytes
+        for number in count():
+            if number * VALUE_BYTES > quota_bytes:
+                raise TortureError("the store took more than its quota")
+            if not await _is_written(client, f"{PREFIX}{number}", dice.randbytes(VALUE_BYTES)):
+                break
+        if await client.get(f"{PREFIX}0") is None:
+            raise TortureError("a full store lost a key")
+        await client.delete(PREFIX, prefix_end(PREFIX))
+        async with asyncio.timeout(STEP_S_MAX):
+            while not await _is_written(client, PREFIX, b""):  # noqa: ASYNC110 - others free the room
+                await asyncio.sleep(0.1)
+
+
+async def _is_written(client: Client, key: str, value: bytes) -> bool:
+    try:
+        await client.put(key, value)
+    except errors.Refused as error:
+        if error.code != Code.RESOURCE_EXHAUSTED:
+            raise
+        return False
+    return True
+
+
+async def restore_backup(layout: Layout, _name: str, _dice: Random) -> None:
+    """Take a backup under load, start a second cluster from it, and compare the two."""
+    folder = layout.root / "restored"
+    async with _client(layout, "taking a backup") as client:
+        ledger = await _ledger(client)
+        # An author's last edit may be visible, and not confirmed yet.
+        edits = {name: seen - 1 for name, seen in (await edit_counts(client)).items()}
+        folder.mkdir()
+        try:
+            restored = await asyncio.to_thread(_start_from_backup, layout, folder)
+            revision = (await client.store_status()).header.revision
+            async with _client(restored, "reading the restored cluster") as other:
+                now = await _ledger(other)
+                lost = [f"{key!r} is lost" for key, n in ledger.items() if now.get(key, 0) < n]
+                lost += await lost_edits(other, edits, STEP_S_MAX, exact=False)
+                if (await other.put(PREFIX, b"")).revision <= revision:
+                    lost.append("a revision was used again")
+        finally:
+            stop_restored(layout)
+    if lost:
+        raise TortureError(f"after a restore: {'; '.join(lost[:5])}")
+    shutil.rmtree(folder)
+
+
+def stop_restored(layout: Layout) -> None:
+    """Stop the second cluster, if there is one."""
+    restored = Layout(layout.root / "restored" / "cluster")
+    if restored.cluster_file.exists():
+        control.down(restored)
+
+
+async def _ledger(client: Client) -> dict[bytes, int]:
+    """The ledgers' keys. Their values only grow."""
+    response = await client.range(LEDGER_PREFIX, prefix_end(LEDGER_PREFIX))
+    return {kv.key: int(kv.value) for kv in response.kvs}
+
+
+def _start_from_backup(layout: Layout, folder: Path) -> Layout:
+    catalog = Catalog(open_storage(str(folder)), None)
+    with TemporaryDirectory(dir=folder) as scratch:
+        attempt = Attempt(layout.root, None, catalog, Path(scratch), "", lambda _warning: None)
+        row = attempt.run(Policy(0, None, 0), STEP_S_MAX, None, lambda _removed: None)
+    manifest = open_layout(layout.root)[2]
+    source = BackupSource.model_validate({"file": row["file"], "genesisHash": row["genesis"]})
+    spec = manifest.spec.model_copy(update={"bootstrap": Bootstrap(backup=source)})
+    # Its annotations name members of the first cluster.
+    metadata = manifest.metadata.model_copy(update={"annotations": {}})
+    wanted = manifest.model_copy(update={"spec": spec, "metadata": metadata})
+    restored, lock = prepare(folder / "cluster", wanted)
+    supervisor = control.start_detached(restored, lock, allow_strategies=False)
+    lock.release()
+    control.wait_available(restored, supervisor, STEP_S_MAX)
+    return restored
