@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import sqlite3
 import subprocess
@@ -113,6 +114,22 @@ def test_an_append_to_a_full_disk_writes_nothing_and_can_be_retried(tmp_path: Pa
     (only,) = file.load(rules()).store
     assert only.view() == {"body": "kept "}
     file._db.execute("PRAGMA max_page_count=1000000")
+    file.append(many)
+    (whole,) = file.load(rules()).store
+    assert whole.view() == notes.view()
+    file.close()
+
+
+def test_a_file_that_may_not_grow_counts_as_a_full_disk(tmp_path: Path) -> None:
+    file, notes = DocumentFile(tmp_path / "documents.db"), document("notes")
+    many = [("notes", write(notes, "x" * 2000)) for _ in range(50)]
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with pytest.raises(DocumentFileFull):  # noqa: PT012 - the limit must not hit pytest's files
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1, limits[1]))
+        try:
+            file.append(many)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     file.append(many)
     (whole,) = file.load(rules()).store
     assert whole.view() == notes.view()

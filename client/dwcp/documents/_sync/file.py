@@ -44,6 +44,7 @@ CREATE TABLE IF NOT EXISTS waiting(hash BLOB PRIMARY KEY) WITHOUT ROWID;
 
 Marks = tuple[tuple[float, bytes], ...]
 """A member's running times in seconds, each with the newest local operation at that time."""
+_NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +206,9 @@ def _as_file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_FULL:
+        # SQLite reports a disk quota or a limit on file sizes only as a failed write. Unlike a
+        # failed sync, that can be tried again.
+        if getattr(error, "sqlite_errorcode", 0) in _NO_SPACE:
             raise DocumentFileFull(f"no disk space for documents in {path}") from error
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
     except (msgspec.DecodeError, OSError) as error:
