@@ -59,13 +59,11 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     try:
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
         status = saved_status(data_dir)
-        if abs(time.time() - (data_dir / "status.json").stat().st_mtime) > LOCAL_AGE_S_MAX:
-            return None
-        started = psutil.Process(supervisor["pid"]).create_time()
-    except (OSError, ValueError, psutil.Error):
+        age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
+    except (OSError, ValueError):
         return None
-    # Another process may have the pid by now, and a dead supervisor's status is out of date.
-    return status if abs(started - supervisor["started"]) < 0.01 and status["conditions"] else None
+    is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])
+    return status if is_current and status["conditions"] else None
 
 
 def kubernetes_status(cluster: str, namespace: str) -> dict[str, Any]:
@@ -110,7 +108,7 @@ def _unless_stale(
         or time.time() - datetime.fromisoformat(last).timestamp() < KUBERNETES_AGE_S_MAX
     ):
         return conditions
-    message = f"the operator has not updated the status since {last}: check that it runs"
+    message = f"the operator has not updated the status since {last}: check it, and your clock"
     stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
     return [c | stale if c["type"] == "Available" else c for c in conditions]
 

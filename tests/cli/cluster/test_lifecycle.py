@@ -88,6 +88,8 @@ def test_a_directory_without_a_cluster_gives_exit_code_3(command: object, tmp_pa
 LOADED = """
 import sys
 from dwcp_cli import main
+from dwcp_operator.diagnostics import status
+status.LOCAL_AGE_S_MAX = 600  # no supervisor touches the file
 try:
     main()
 finally:
@@ -112,6 +114,7 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
     supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has reused the PID
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
     (tmp_path / "status.json").write_text(json.dumps(RESOURCE["status"]))
+    os.utime(tmp_path / "status.json", (1, 1))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
     assert (result.exit_code, "is not a data directory of dwcp" in result.stderr) == (3, True)
 
