@@ -113,8 +113,12 @@ class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesse
 
 
 class HeldVersion(Struct, frozen=True, array_like=True):
-    """What a witness has of a document: the digest of its image (or of no bytes), and its heads."""
+    """What a witness has of a document: its image's number and digest, and its heads.
 
+    Without an image, the number is 0 and the digest is that of no bytes.
+    """
+
+    compactions: Count
     image: Hash
     heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_HEADS)]
 

@@ -147,7 +147,7 @@ def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -
         holding,
         versions=tuple(versions.get(holding.name) for versions in witnessed),
         image=None if holding.image == known.image else holding.image,
-        operations=[one for one in holding.operations if one.hash() not in known.graph],
+        operations=[one for one in holding.operations if not known.has(one)],
     )
 
 

@@ -32,7 +32,8 @@ PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
 PIECE_BYTES: Final = 1024 * 1024
-DOCUMENTS_BYTES_MAX: Final = 1024**3
+DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
+"""More than a member holds, even with the largest quota."""
 DOCUMENTS_S_MAX: Final = 240.0
 STRAGGLERS_S: Final = 5.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)

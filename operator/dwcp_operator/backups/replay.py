@@ -207,7 +207,8 @@ class Replay:
                 self.end = part
             case BackupWitnesses():
                 self.document_lists += 1
-                self._skips_documents = self._is_too_late(part)
+                # Later documents build on the skipped ones, even if a clock has gone back.
+                self._skips_documents = self._skips_documents or self._is_too_late(part)
                 if not self._skips_documents:
                     yield part
             case _:

@@ -215,6 +215,16 @@ def test_missing_cut_and_changed_documents_are_noticed(
         restore(filter(None, map(change, parts)))
 
 
+def test_an_incremental_backup_that_lacks_a_new_image_is_noticed(tmp_path: Path) -> None:
+    newer = copy("abcd", compacted=2)
+    newer.collect(newer.heads)
+    first = join(tmp_path, state("ab"), *[has(copy("ab", compacted=2))] * 4)
+    added = join(tmp_path, first, *[has(newer)] * 4)[len(first) :]
+    assert restore([*first, *added])[0] == {"notes": "abcd"}
+    with pytest.raises(BackupError, match="lacks edits"):
+        restore([*first, *filter(None, map(_without(BackupImage), added))])
+
+
 def test_a_point_in_time_has_the_documents_of_the_last_backup_before_it(tmp_path: Path) -> None:
     first = join(tmp_path, state("ab"), *[has(copy("abc", compacted=2))] * 4, at_ms=5000)
     both = join(tmp_path, first, *[has(copy("abcd", compacted=2))] * 4, at_ms=7000)

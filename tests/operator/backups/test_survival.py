@@ -245,12 +245,13 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(
         options = ("--data", world.root, "--key-file", key)
         create = ("create", *options, "--to", tmp_path, "--incremental", 1)
         expected = await fill(world)
-        await asyncio.to_thread(rows, *create)
         await world.replace_all_members()
+        await asyncio.to_thread(rows, *create)
         await check(world, expected)
         (row,) = await asyncio.to_thread(rows, *create)
         await use_up_numbers(world, expected)
     assert (row["documents"], row.get("warning")) == (2, None)
+    assert row["file"].endswith(".0001.dwcpbackup")
     run("export", row["file"], *options, "--to", file)
 
     async with started(tmp_path / "restored", file, row["genesis"]) as world:

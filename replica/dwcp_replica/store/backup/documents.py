@@ -69,7 +69,9 @@ def holdings_of(documents: Iterable[Document]) -> list[Holding]:
 
 
 def _version_of(document: Document) -> HeldVersion:
-    return HeldVersion(image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS]))
+    return HeldVersion(
+        document.compactions, image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS])
+    )
 
 
 def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
@@ -77,9 +79,7 @@ def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
     inventory = ZERO_HASH
     for name, held in versions:
         if held is not None:
-            inventory = digest(
-                "backup-inventory", inventory, name.encode(), held.image, *held.heads
-            )
+            inventory = digest("backup-inventory", inventory, msgspec.msgpack.encode((name, held)))
     return inventory
 
 
@@ -141,10 +141,10 @@ def time_of(witnesses: Sequence[Witness]) -> int:
 
 
 def covers(document: Document, held: HeldVersion) -> bool:
-    """True if the document has a witness's heads, or a proven image has replaced its version."""
+    """True if the document has a witness's heads, or a later image has replaced its version."""
     if all(head in document.graph for head in held.heads):
         return True
-    return document.image is not None and held.image != image_digest(document.image)
+    return document.compactions > held.compactions
 
 
 class DocumentImporter:
