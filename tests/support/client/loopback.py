@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 
 from dwcp.wire.envelope import Batch, Envelope, Rejected, Reply, decode_body, signed_refusal
+from dwcp.wire.members.volume import DiskReport
 from dwcp.wire.query import Query, decode_query_body
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
@@ -24,6 +25,7 @@ from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store import Outcome, Refusal, Store
 from dwcp_replica.store.kv.watch_events import PulledEvents
+from dwcp_replica.store.member_operations import member_envelope
 from support.client.members import Members
 from support.replica.ports import free_port
 
@@ -209,6 +211,17 @@ class Loopback:
         for node in self.nodes:
             node.replies.note_time(self.stamp_ms)
             node.apply(len(self.log), batch)
+        self._report_disks()
+
+    def _report_disks(self) -> None:
+        """The stores are in memory, so every member has defragmented as soon as it is asked to."""
+        keys, genesis = self.nodes[0].store.key_store, self.members.genesis.hash()
+        if keys.disks.state.defragmented < (asked := keys.keys.head.defragments):
+            report = DiskReport(asked, defragmented=asked)
+            signed = (member_envelope(genesis, signer, report) for signer in self.members.signers)
+            self.log.append(Batch(self.stamp_ms, tuple(signed)))
+            for node in self.nodes:
+                node.store.apply(len(self.log), self.log[-1])
 
     def operations(self) -> int:
         """The number of ordered operations. Repeated envelopes count once."""
