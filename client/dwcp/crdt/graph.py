@@ -91,7 +91,7 @@ class Graph:
         # for each author, the first operation with each counter
         self._chains: list[dict[int, int]] = []
         self._latest: list[int] = []
-        self._stamps: dict[bytes, int] = {}
+        self._newest_in: dict[bytes, int] = {}  # by session
         self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
 
     def __len__(self) -> int:
@@ -125,9 +125,15 @@ class Graph:
         """`latest` for every author."""
         return list(self._latest)
 
+    def newest_in_session(self, dot: bytes) -> int | None:
+        """The number of the operation with the highest stamp in this dot's session, or None."""
+        return self._newest_in.get(session_of(dot))
+
     def last_stamp(self, dot: bytes) -> int:
         """The highest stamp that is taken in this dot's session, or -1."""
-        return max(self._stamps.get(session_of(dot), -1), self.coverage.last_stamp(dot))
+        newest = self.newest_in_session(dot)
+        stamp = -1 if newest is None else stamp_of(self.dots[newest])
+        return max(stamp, self.coverage.last_stamp(dot))
 
     def head_hashes(self) -> list[bytes]:
         """The hashes of the heads, sorted."""
@@ -150,8 +156,9 @@ class Graph:
         number = len(self.hashes)
         self.hashes.append(name)
         self.dots.append(links.dot)
-        session = session_of(links.dot)
-        self._stamps[session] = max(self._stamps.get(session, 0), stamp_of(links.dot))
+        before = self.newest_in_session(links.dot)
+        if before is None or self.dots[before] < links.dot:
+            self._newest_in[session_of(links.dot)] = number
         self.numbers[name] = number
         self.parents.append(tuple(parents))
         for parent in parents:

@@ -412,6 +412,10 @@ class Transaction:
         """Build the part of the operation that the author signs."""
         latest = self._graph.latest(author)
         previous = 0 if latest is None else self._reference(latest)
+        dot = make_dot(author, session, 0)
+        # An image that has this operation counts the session's earlier ones as covered.
+        if (before := self._graph.newest_in_session(dot)) is not None:
+            self._reference(before)
         numbers = self._numbers[1:]
         links = [self._graph.links(number) for number in numbers]
         return OperationBody(
@@ -423,7 +427,7 @@ class Transaction:
             self._heads,
             tuple(self._names),
             session,
-            max(now_ms, 1 + self._graph.last_stamp(make_dot(author, session, 0))),
+            max(now_ms, 1 + self._graph.last_stamp(dot)),
             b"".join(link.dot for link in links),
             tuple(e.edit() if isinstance(e, _Run | _Cut) else e for e in self._edits),
         )

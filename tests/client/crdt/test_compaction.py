@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import permutations
 from random import Random
 from typing import Any
 
@@ -74,11 +75,12 @@ class Campaign:
         )
         for step in self.random.choices(steps, (8, 5, 4, 2, 1.5, 0.7, 3), k=150):
             step()
-        for _ in range(2):
-            for member in self.members:
-                self.follow(member)
-                for other in self.members:
-                    send(other, member)
+        for member in self.members:
+            self.follow(member)
+        count = -1  # an operation that arrives can release one that only this member holds
+        while count < (count := sum(len(member.graph) for member in self.members)):
+            for source, target in permutations(self.members, 2):
+                send(source, target)
 
     def edit(self) -> None:
         author, mark = self.random.randrange(LIAR), len(self.marks)
@@ -292,6 +294,19 @@ def test_a_late_removal_keeps_what_its_author_had_not_seen() -> None:
         edit.remove("plan")
     send(away, here)
     assert here.view() == {"plan": {"unseen": 2}}
+
+
+def test_an_operation_that_joins_heads_follows_its_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a frontier at that operation would cover the earlier edit without containing it."""
+    monkeypatch.setattr(document_module, "MAX_HEADS", 2)
+    copy, other = started(1), started(2)
+    for operation in (typed(other, 0), typed(other, 0), typed(document(), 1)):
+        copy.receive(operation)
+    own = started(1)
+    copy.receive(typed(own, 0, "kept"))
+    typed(copy, 0)
+    copy.collect([copy.graph.hashes[4]])
+    assert "kept" in str(copy.view())
 
 
 def test_an_open_conflict_keeps_its_base() -> None:
