@@ -307,13 +307,14 @@ class Doc:
             {'body': 'Hello'}
         """
         event = self._owner.listen(self.name)
-        seen: tuple[bytes, ...] | None = None
+        seen: tuple[tuple[bytes, ...], int] | None = None
         try:
             while True:
                 event.clear()
                 heads = tuple(self.heads)
-                if heads != seen:
-                    seen = heads
+                # a compaction can move an edit that came very late
+                if (version := (heads, self.document.compactions)) != seen:
+                    seen = version
                     yield Change(heads, self.view())
                 else:
                     await event.wait()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,8 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
             await other.safe()
             await shows(mine, "of bob")
             await until(lambda: mine.heads == other.heads, what="equal")
+            await asyncio.gather(mine.synced(), other.synced())
+            assert other.document.compactions >= 2, "Bob is not synced without the image"
             assert mine.view() == other.view()
         async with here.client(1, file) as bob:
             assert bob.doc("notes").status == "safe"

@@ -71,6 +71,7 @@ class SyncState:
     their_state: bytes = ZERO_HASH
     their_unknown: list[bytes] = field(default_factory=list)
     their_seen: bytes = ZERO_HASH
+    their_compactions: int = 0
     announced: bytes | None = None
     asked: tuple[bytes, bytes] | None = None
     expecting: bool = False
@@ -231,6 +232,7 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
     if state.generation != document.generation:
         _forget_numbers(document, state)
     state.their_state, state.their_seen = summary.state, summary.seen
+    state.their_compactions = summary.compactions
     _drop_flights(state, summary)
     state.their_unknown = [name for name in summary.heads if name not in graph]
     known = [name for name in summary.heads if name in graph]

@@ -93,6 +93,8 @@ class Documents:
         self._open: set[str] = set()
         self._behind: set[str] = set()
         """The documents that may have a newer image."""
+        self._cut_off: set[str] = set()
+        """The documents whose image could not be fetched at the last try."""
         self._unsaved: list[tuple[str, Operation]] = []
         self._saving: list[tuple[str, Operation]] = []
         self._waiting_for_log: Counter[str] = Counter()
@@ -174,11 +176,17 @@ class Documents:
         return int(asyncio.get_running_loop().time() * 1000)
 
     def count_in_sync(self, name: str) -> int:
-        """The number of members that reported the same version as ours."""
+        """The number of members that reported the same version as ours.
+
+        A late edit can show in another place after a compaction, so we also need their image,
+        unless the log cannot tell us which one is agreed.
+        """
         document, count = self.store.find(name), 0
         for member in self.connected_members():
             exchange = self.exchanges.find(member, name)
-            count += exchange is not None and sync.is_equal(document, exchange.state)
+            if exchange is not None and sync.is_equal(document, exchange.state):
+                has_image = exchange.state.their_compactions <= document.compactions
+                count += has_image or name in self._cut_off
         return count
 
     def describe_connections(self) -> str:
@@ -273,8 +281,12 @@ class Documents:
             await self.strategies.follow(FOLLOW_MS)
             for name in sorted(self._behind):
                 self._behind.discard(name)
-                if not await self.frontiers.follow(name, FOLLOW_MS):
+                if await self.frontiers.follow(name, FOLLOW_MS):
+                    self._cut_off.discard(name)
+                else:
                     self._behind.add(name)
+                    self._cut_off.add(name)
+                    self._changed(name)
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S):
                     await self._wakeup.wait()
