@@ -65,7 +65,6 @@ UNUSED: Final = {
     "image": None,
     "resources": Resources(),
     "placement": Placement(),
-    "storage": Storage(),
     "upgrade": Upgrade(settle_time="0s"),
 }
 """Overrides for fields that apply only to Kubernetes. Without DNS, restarts need no settle time."""
@@ -128,7 +127,8 @@ class LocalPlatform:
             _, self._file, manifest = open_layout(self._layout.root)
         except (LocalError, ManifestError, OSError) as error:
             raise UnreadableError(str(error)) from None
-        spec = manifest.spec.model_copy(update=UNUSED)
+        storage = Storage(size=manifest.spec.storage.size)  # the quota follows from the size
+        spec = manifest.spec.model_copy(update={**UNUSED, "storage": storage})
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_variables = tracing_variables(spec.tracing, f"{self._file.name}-gateway")
         self._stored_genesis = self._genesis()

@@ -188,3 +188,12 @@ async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> No
     after = (await platform_of(layout)).client_keys()["batch"]
     assert after.requested == {name: "a"}
     assert after.signer.public_key != before.signer.public_key
+
+
+async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) -> None:
+    text = (TEXT % ("", "app")).replace("fastReads: true", "storage: {size: 4Gi}")
+    layout, lock = prepare(tmp_path / "d", load_manifest(text))
+    lock.release()
+    signed = (await created(layout)).signed
+    assert signed is not None
+    assert signed.record.parameters.quota_bytes == 1024**3
