@@ -391,7 +391,7 @@ def _store_full(seen: Situation) -> Verdict:
     low = [
         m.name for m in seen.observed.members if m.report and m.report.disk and m.report.disk.is_low
     ]
-    on_disks = f"low on disk space: {', '.join(low)}; delete keys, or raise spec.storage.size"
+    on_disks = f"low on disk space: {', '.join(low)}; compact, or raise spec.storage.size"
     if store.full and len(low) > seen.n - quorum(seen.n):
         return "True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}"
     if store.full:

@@ -127,6 +127,8 @@ class LmdbRecords:
         """If a commit makes the file grow beyond this size, all views are closed."""
         self.failure: str | None = None
         """Why the last commit failed; None if it succeeded."""
+        self.unsaved_bytes = 0
+        """The size of the changes in memory when the last commit failed."""
         self._directory = directory
         self._open(map_bytes)
         self._views: list[_View] = []
@@ -379,6 +381,7 @@ class LmdbRecords:
                 # memory.
                 self._abort_write()
                 self.failure = f"the state cannot be written to {self._directory} ({error})"
+                self.unsaved_bytes = self.held_bytes
                 self._close_views()
                 with suppress(OSError):  # the log needs the space that the attempt has taken
                     file = self._directory / DATA

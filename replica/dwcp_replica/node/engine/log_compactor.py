@@ -91,10 +91,14 @@ class LogCompactor:
         """Why the state could not be saved; None if it could."""
         return self._state.records.failure
 
-    @property
-    def is_state_stuck(self) -> bool:
+    def is_state_stuck(self, store: Store) -> bool:
         """True if the state cannot be saved, and no more changes may wait in memory."""
-        return self.state_failure is not None and self._state.records.held_bytes > HELD_BYTES_MAX
+        if self.state_failure is None:
+            return False
+        # A deletion moves values into the history. Only the compaction after it makes the commit
+        # small, so execution must go on even if all keys were deleted.
+        deleted_bytes = store.record.parameters.quota_bytes if store.target is None else 0
+        return self._state.records.unsaved_bytes > HELD_BYTES_MAX + 2 * deleted_bytes
 
     @property
     def is_busy(self) -> bool:

@@ -472,7 +472,7 @@ class Engine:
             self._has_changed = True
             self._effects.advanced()
         self._save_state(group.events)
-        if self._compactor.is_state_stuck:
+        if self._compactor.is_state_stuck(self._store):
             await self._retry_if_disk_full(partial(_call, self._save_now))
         if group.events:
             self._has_changed = True
@@ -503,7 +503,7 @@ class Engine:
         if self._store.target is not None:
             self._checkpoints.save()
         self.resume()
-        if self._compactor.is_state_stuck:
+        if self._compactor.is_state_stuck(self._store):
             raise DiskFull(self._compactor.state_failure)
 
     def _send_early(self, group: Ready) -> None:

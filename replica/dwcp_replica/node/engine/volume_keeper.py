@@ -73,7 +73,7 @@ class VolumeKeeper:
         self._defragmented_s = self._sent_s = -math.inf
         self._unused_since_s = math.inf
         self._sent = NO_REPORT
-        self._log_bytes, self._log_since_s = 0, math.inf
+        self._log_bytes, self._log_index, self._log_since_s = 0, 0, math.inf
         self._refreshed = -1
         self._measure()
         self._state.on_commit = self._committed.set
@@ -175,8 +175,11 @@ class VolumeKeeper:
     def _cut_idle_log(self) -> None:
         """Cut the log once after large writes have ended. No further write may come to do it."""
         size_bytes, now_s = self._compactor.log_bytes, time.monotonic()
-        if size_bytes > self._log_bytes + MIB:
+        index = self._store.applied_index
+        # A cut makes the log grow for a moment too, and must not cause the next one.
+        if size_bytes > self._log_bytes + MIB and index != self._log_index:
             self._log_bytes, self._log_since_s = size_bytes, now_s
+        self._log_index = index
         self._log_bytes = min(self._log_bytes, size_bytes)
         if now_s - self._log_since_s >= SETTLE_S:
             self._log_since_s = math.inf

@@ -80,6 +80,11 @@ async def test_space_goes_back_one_member_at_a_time(
             await run(cluster, client, wire.DefragmentRequest())
         await until(lambda: largest_bytes() < 3 * MIB, what="the space is back")
         assert set(copying) == {1}
+
+        def reported_bytes() -> int:
+            return members(cluster)[0].store.key_store.disks.state.file_bytes
+
+        await until(lambda: reported_bytes() < 2 * MIB, what="the smaller files are reported")
         assert await cluster.http.metric(cluster.places[0], "dwcp_disk_used_bytes") < 3 * MIB
         assert await run(cluster, client, wire.PutRequest(b"k", b"v")) == wire.PutResponse()
 
@@ -131,7 +136,10 @@ def fill(directory: Path) -> Path:
     return filler
 
 
-async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path) -> None:
+async def test_full_disks_refuse_writes_and_recover_by_themselves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_compactor, "HELD_BYTES_MAX", MIB)  # less than the deleted values
     cluster = Tasks(tmp_path)
     async with AsyncExitStack() as stack:
         stack.enter_context(own_volumes(cluster.places[1:3]))
@@ -159,6 +167,12 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
         assert not any(one.engine.disk_full for one in members(cluster))
         assert (await run(cluster, client, wire.RangeRequest(b"k0"))) != wire.RangeResponse()
         await delete_all(cluster, client)
+
+        def have_room() -> bool:
+            reports = members(cluster)[0].store.key_store.disks.state.reports
+            return not any(report.is_low for _, report in reports)
+
+        await until(have_room, what="no member is low")
         await alarms_are()
         # other files that take all space at once
         first, second = (place.data for place in cluster.places[1:3])
