@@ -64,6 +64,15 @@ _HEADER: Final = "header"
 _COPY: Final = "copy.tmp"
 _HASH_BYTES: Final = 32
 _SIZE_BYTES: Final = 8
+_DAMAGE: Final = (
+    lmdb.CorruptedError,
+    lmdb.InvalidError,
+    lmdb.PageNotFoundError,
+    lmdb.IncompatibleError,
+    lmdb.CursorFullError,
+    lmdb.BadTxnError,
+)
+"""Other errors, such as a lack of memory, can hit all members at once, and must delete nothing."""
 
 _log = logging.getLogger(__name__)
 
@@ -78,7 +87,7 @@ class StateDirectory:
         """Makes another thread call `sync`. Without it, each commit syncs the one before."""
         self.is_copying = False
         """True from `begin_copy` until `end_copy`. Set it to False to give up the copy."""
-        self._is_synced = False
+        self._is_synced = self._is_copied = False
         self._is_renamed = True
         self._syncing = threading.Lock()
         self._failure: DiskFailure | None = None
@@ -100,6 +109,10 @@ class StateDirectory:
             if error.errno in NO_SPACE:
                 raise DiskFull(f"no room for the state in {path}: free some") from error
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
+        except lmdb.DiskError as error:
+            raise DiskFull(f"no room for the state in {path}: free some") from error
+        except lmdb.Error as error:
+            raise DiskFailure(f"cannot open the state in {path}: {error}") from error
         try:
             directory.sync()
             directory._check_at_start()
@@ -115,7 +128,7 @@ class StateDirectory:
         marker, scrubber = self.path / _DAMAGED, self._scrubber
         try:
             scrubber.check(math.inf if marker.exists() else CHECK_AT_START_S)
-        except lmdb.Error as error:
+        except _DAMAGE as error:
             self.records.close()
             (self.path / _HEADER).unlink()  # the next start begins with an empty state
             raise DiskFailure(f"the state in {self.path} is damaged: {error}") from error
@@ -132,8 +145,9 @@ class StateDirectory:
         """Look for damage for about this long, in one pass a day. Raises DiskFailure."""
         if self._scrubber.is_done and time.monotonic() - self._checked_s >= CHECK_EVERY_S:
             self._scrubber, self._checked_s = Scrubber(self.records), time.monotonic()
-        with suppress(lmdb.Error):
-            self._scrubber.check(seconds)
+        with suppress(*_DAMAGE):
+            with suppress(lmdb.ReadersFullError):  # the next call goes on
+                self._scrubber.check(seconds)
             if not self._scrubber.damaged:
                 return
         with suppress(OSError):
@@ -166,7 +180,7 @@ class StateDirectory:
             # Never retry: the kernel may have dropped the pages, and report success next time.
             if self._failure is not None:
                 raise self._failure
-            if self._is_synced:
+            if self._is_synced or (self._is_copied and self.is_copying):
                 return
             try:
                 self._sync()
@@ -218,7 +232,7 @@ class StateDirectory:
             with self._syncing:
                 if self.is_copying:
                     # Both files are synced. Neither may get the other's header after a crash.
-                    self._is_synced = False
+                    self._is_synced, self._is_copied = False, True
                     self._write_header(bytes(_HASH_BYTES))
         except OSError as error:
             self.is_copying = False
@@ -239,11 +253,11 @@ class StateDirectory:
                     self.records.replace_file(self.path / _COPY / DATA)
                 except (OSError, lmdb.Error) as error:
                     raise DiskFailure(f"cannot replace the state's file: {error}") from error
-                self._is_renamed = True
+                self._is_renamed, self._is_copied = True, False
             self.after_commit()
         elif not self._is_synced and self.on_commit is not None:
             self.on_commit()
-        self.is_copying = False
+        self.is_copying = self._is_copied = False
         return is_used
 
     def remove_copy(self) -> None:
@@ -267,7 +281,7 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
         try:
             if _restore_header(path):
                 return LmdbRecords(path / _LIVE, map_bytes)
-        except (FileNotFoundError, lmdb.Error):
+        except (FileNotFoundError, *_DAMAGE):
             pass
         _log.error("state-damaged", extra={"detail": f"{path / _LIVE / DATA} cannot be read"})
         (path / _HEADER).unlink()

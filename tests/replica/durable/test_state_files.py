@@ -6,9 +6,11 @@ import os
 import secrets
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+import lmdb
 import pytest
 
 from dwcp_replica.durable import DiskFailure, state_files
@@ -96,6 +98,30 @@ def test_an_unreadable_state_is_replaced_by_an_empty_one(tmp_path: Path, harm: s
     again.close()
 
 
+def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: Path) -> None:
+    """A limit such as `ulimit -v` applies to all members, and all would lose their state."""
+    directory = StateDirectory.open(tmp_path / "state")
+    digest = written(directory, 0, 50)
+    directory.close()
+    with pytest.raises(DiskFailure, match="cannot open the state"):
+        StateDirectory.open(directory.path, map_bytes=2**60)
+    again = StateDirectory.open(directory.path)
+    assert again.records.digest() == digest
+    again.close()
+
+
+def test_too_many_readers_are_not_taken_for_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
+    directory = StateDirectory.open(tmp_path / "state")
+    with suppress(lmdb.ReadersFullError):
+        while True:
+            directory.records.view()
+    directory.check(60.0)
+    directory.close()
+
+
 @pytest.mark.parametrize("is_running", [False, True])
 def test_a_changed_value_is_dropped_and_the_state_is_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
@@ -139,6 +165,7 @@ def test_a_copy_gives_space_back_and_survives_a_crash(tmp_path: Path, crash: str
     records.seal(10)
     assert records.write(10) is None
     directory.copy()
+    directory.sync()  # a cut of the log may do this at any time
     if crash != "copied":
         assert directory.end_copy()
         assert data_file(directory).stat().st_size < 100_000
