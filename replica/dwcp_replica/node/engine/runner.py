@@ -591,9 +591,10 @@ class Engine:
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
             self._flush_outcomes(outcomes)
+            # First, or the next epoch's quota would decide this on the members that know it.
+            state = self._checkpoints.executed(len(entry.body))
             if self._next is not None:
                 self._begin_next()
-            state = self._checkpoints.executed(len(entry.body))
             if state is not None or entry is entries[-1]:
                 has_garbage = self._store.has_garbage
                 self.inbox.put(Applied(index, state, self._checkpoints.saved, has_garbage))
