@@ -16,6 +16,8 @@ from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
 
 VIEWS_MAX: Final = 4
+REPLACED_PER_LOG_BYTE: Final = 4
+"""Ordinary writes add less history than this for each byte of log."""
 
 
 class CheckpointStore:
@@ -46,13 +48,17 @@ class CheckpointStore:
         """Count an executed entry. If a checkpoint is due, make it and return its digest.
 
         Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
-        entries, after large deletes, and when a user wants the space back. All members agree on
-        this, because they count from the checkpoint before.
+        entries, after large deletes or copies (`ignore_value`), and when a user wants the space
+        back. All members agree on this, because they count from the checkpoint before.
         """
         parameters = self._store.record.parameters
         self._log_bytes += body_bytes
-        stored_bytes, defragments = self._measure()
-        changed_bytes = max(self._log_bytes, self._before[0] - stored_bytes)
+        stored_bytes, defragments, replaced_bytes = self._measure()
+        changed_bytes = max(
+            self._log_bytes,
+            self._before[0] - stored_bytes,
+            (replaced_bytes - self._before[2]) // REPLACED_PER_LOG_BYTE,
+        )
         is_due = (
             self._store.applied_index % parameters.checkpoint_interval == 0
             or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
@@ -60,9 +66,9 @@ class CheckpointStore:
         )
         return self.checkpoint() if is_due else None
 
-    def _measure(self) -> tuple[int, int]:
+    def _measure(self) -> tuple[int, int, int]:
         quota = self._store.key_store.quota
-        return quota.size_bytes, quota.head.defragments
+        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes
 
     def checkpoint(self) -> bytes:
         """Make a checkpoint of the store's current state. Returns the digest."""

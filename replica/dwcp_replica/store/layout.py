@@ -61,7 +61,7 @@ ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
-_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES)
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS)
 RECORD_OVERHEAD_BYTES: Final = 80
 """What the database and the digest's trie add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160

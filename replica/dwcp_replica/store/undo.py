@@ -18,8 +18,10 @@ class UndoRecords:
         self.records = records
         self.size_bytes = size_bytes
         self.history_bytes = history_bytes
+        self.replaced_bytes = 0
+        """All that was added to the history. Only its differences are the same on all members."""
         self._before: list[tuple[bytes, bytes | None]] = []
-        self._marks: list[tuple[int, int, int]] = []
+        self._marks: list[tuple[int, int, int, int]] = []
         self.get = records.get
         self.keys = records.keys
         self.digest = records.digest
@@ -59,10 +61,13 @@ class UndoRecords:
         self.size_bytes += change_bytes
         if key.startswith(HISTORY):
             self.history_bytes += change_bytes
+            self.replaced_bytes += max(0, change_bytes)
 
     def mark(self) -> None:
         """Start to remember old values."""
-        self._marks.append((len(self._before), self.size_bytes, self.history_bytes))
+        self._marks.append(
+            (len(self._before), self.size_bytes, self.history_bytes, self.replaced_bytes)
+        )
 
     def keep(self) -> None:
         """Keep the changes since the last `mark`. An outer mark can still undo them."""
@@ -72,7 +77,7 @@ class UndoRecords:
 
     def undo(self) -> dict[bytes, bytes | None]:
         """Undo the changes since the last `mark`. Returns the restored records."""
-        start, self.size_bytes, self.history_bytes = self._marks.pop()
+        start, self.size_bytes, self.history_bytes, self.replaced_bytes = self._marks.pop()
         restored = dict(reversed(self._before[start:]))  # the oldest value of each key wins
         del self._before[start:]
         for key, value in restored.items():

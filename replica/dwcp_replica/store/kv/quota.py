@@ -68,6 +68,11 @@ class Quota:
         return self._records.history_bytes
 
     @property
+    def replaced_bytes(self) -> int:
+        """See UndoRecords."""
+        return self._records.replaced_bytes
+
+    @property
     def data_bytes(self) -> int:
         """The size without the history."""
         return self.size_bytes - self.history_bytes

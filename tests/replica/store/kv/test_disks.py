@@ -18,7 +18,7 @@ from dwcp.wire.members.volume import (
     largest_quota_bytes,
 )
 from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
-from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
 from support.store.member_log import MemberLog, unsigned_envelope
 
 HOUR_MS = 3_600_000
@@ -122,6 +122,25 @@ def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() ->
     ):
         log.client(operation)
         assert (checkpoints.executed(100) is not None) is is_due, operation
+
+
+def test_small_requests_that_copy_large_values_make_a_checkpoint_due() -> None:
+    log = MemberLog()
+    checkpoints = CheckpointStore(log.store)
+    step_bytes = checkpoint_bytes(log.genesis.parameters.quota_bytes)
+    log.client(wire.PutRequest(b"k", bytes(step_bytes // 8)))
+    due = []
+    for _ in range(8 * REPLACED_PER_LOG_BYTE):
+        log.client(wire.PutRequest(b"k", ignore_value=True))
+        due.append(checkpoints.executed(100) is not None)
+    assert due.count(True) == 1
+
+
+def test_a_report_does_not_count_towards_the_quota() -> None:
+    log = MemberLog()
+    before_bytes = log.store.key_store.quota.size_bytes
+    report(log, 3, wants_turn=True, file_bytes=2**62)
+    assert log.store.key_store.quota.size_bytes == before_bytes
 
 
 @pytest.mark.parametrize("volume_mib", [128, 256, 1024, 4096, 32_768])
