@@ -71,6 +71,7 @@ _DAMAGE: Final = (
     lmdb.IncompatibleError,
     lmdb.CursorFullError,
     lmdb.BadTxnError,
+    lmdb.BadValsizeError,
 )
 """Other errors, such as a lack of memory, can hit all members at once, and must delete nothing."""
 
