@@ -20,6 +20,7 @@ import heapq
 from array import array
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final, Literal, assert_never, cast
 
 from dwcp.crdt.sequence import ElementSequence, Ranker
@@ -60,7 +61,10 @@ class Object:
             self.touched.append(operation)
 
     def contributors(self) -> Iterator[int]:
-        """The operations whose changes a removal of this object would drop."""
+        """The operations whose changes a removal of this object would drop.
+
+        In an image, `touched` may no longer list them all.
+        """
         return iter(self.touched)
 
     def retain(self, operations: Container[int]) -> bool:
@@ -128,6 +132,10 @@ class Register(Object):
         """The remaining writes as (operation, value). The last write comes last."""
         return sorted(self.writes.items(), key=lambda item: self._orders.order(item[0]))
 
+    def contributors(self) -> Iterator[int]:
+        """Also the writes."""
+        return chain(self.touched, self.writes)
+
     def _retain(self, operations: Container[int]) -> bool:
         self.writes = {n: value for n, value in self.writes.items() if n in operations}
         return False
@@ -159,6 +167,10 @@ class Counter(Object):
     def contributions(self) -> Iterator[tuple[int, int]]:
         """The remaining contributions as (operation, amount)."""
         return zip(self._operations, self._amounts, strict=True)
+
+    def contributors(self) -> Iterator[int]:
+        """Also the operations of the amounts."""
+        return chain(self.touched, self._operations)
 
     def _retain(self, operations: Container[int]) -> bool:
         kept = [pair for pair in self.contributions() if pair[0] in operations]
@@ -219,9 +231,10 @@ class SetObject(Object):
             yield member.value, list(member.added), list(member.removed)
 
     def contributors(self) -> Iterator[int]:
-        """Also the operations that removed a value for good."""
+        """Also the operations that added a value, or removed one for good."""
         yield from self.touched
         for member in self._members.values():
+            yield from member.added
             yield from member.removed
 
     def restore(self, value: Value, added: Iterable[int], removed: Iterable[int]) -> None:

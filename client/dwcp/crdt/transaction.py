@@ -399,7 +399,9 @@ class Transaction:
         if isinstance(place, MapObject):
             numbers = {n for item in place.ordered(keys[-1]) for n in item.contributors()}
             numbers.discard(self._number)
-            newest = {session_of(self._graph.dots[n]): n for n in sorted(numbers)}
+            # By stamp, as other replicas compare them. A liar's stamps need not rise.
+            dots = self._graph.dots
+            newest = {session_of(dots[n]): n for n in sorted(numbers, key=dots.__getitem__)}
             for number in newest.values():
                 self._reference(number)
 

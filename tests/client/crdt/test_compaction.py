@@ -26,11 +26,12 @@ from dwcp.crdt import (
 from dwcp.crdt import coverage as coverage_module
 from dwcp.crdt import document as document_module
 from dwcp.crdt.coverage import Coverage
-from dwcp.wire.documents.operations import decode_operation_body
+from dwcp.wire.documents.operations import Add, decode_operation_body
 from dwcp.wire.signing import ZERO_HASH, Scope
+from support.crdt.costly import operation as first_operation
 from support.crdt.costly import signed
 from support.crdt.histories import merged, random_edit, typed
-from support.crdt.people import VERIFIER, document, rules, signers
+from support.crdt.people import VERIFIER, document, dots, rules, signers
 
 CAMPAIGNS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "8"))
 LIAR = 3
@@ -294,6 +295,43 @@ def test_a_late_removal_keeps_what_its_author_had_not_seen() -> None:
         edit.remove("plan")
     send(away, here)
     assert here.view() == {"plan": {"unseen": 2}}
+
+
+def removed_everywhere(member: Document) -> None:
+    """A client replaces "plan". Neither it nor the member may show the old content."""
+    copy = started(99, now_ms=5000)
+    copy.adopt(member.image)
+    with copy.edit(signers(8)[1], 0) as edit:
+        edit.remove("plan")
+        edit.add(("plan", "tags"), "new")
+    send(copy, member)
+    assert member.view() == copy.view() == {"plan": {"tags": ["new"]}}
+
+
+def test_a_removal_drops_what_forgotten_sessions_wrote(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 2)
+    member = document()
+    for session in range(1, 7):
+        copy = started(session, now_ms=1000 + session)
+        send(member, copy)
+        with copy.edit(signers(8)[0], 0) as edit:
+            edit.add(("plan", "tags"), session)
+        send(copy, member)
+    forget(member)
+    removed_everywhere(member)
+
+
+def test_a_removal_drops_what_a_liar_wrote_with_falling_stamps() -> None:
+    member = document()
+    first = first_operation([Add(("plan", "tags"), "or-set", 1)])
+    body = decode_operation_body(first.body)
+    body = msgspec.structs.replace(body, stamp=0, lamport=2, heads=(first.hash(),))
+    member.receive(first)
+    member.receive(
+        signed(msgspec.msgpack.encode(msgspec.structs.replace(body, dots=dots([first]))))
+    )
+    member.collect(member.heads)
+    removed_everywhere(member)
 
 
 def test_an_operation_that_joins_heads_follows_its_session(monkeypatch: pytest.MonkeyPatch) -> None:
