@@ -14,8 +14,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import Final
 
 from dwcp.crdt import Document, Rules, Store
+from dwcp.crdt.store import DOCUMENTS_MAX
 from dwcp.wire.backup import (
     BackupDamagedError,
     BackupPart,
@@ -41,6 +43,8 @@ from dwcp_replica.store.backup.documents import (
 Source = Callable[[], Iterable[Holding]]
 """Reads one member's documents, any number of times."""
 Versions = dict[str, HeldVersion | None]
+FORGED: Final = frozenset({"signature", "author", "document", "malformed", "budget"})
+"""No honest member has an operation that is refused for these reasons, whatever its image."""
 
 
 def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
@@ -48,32 +52,13 @@ def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
 
     A source is read up to its first error or forgery.
     """
-    documents, frontiers = replay.importer.documents, replay.importer.frontiers
-    store = Store(documents.rules)
-    holders: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)
-
-    def take_agreed_image(key: bytes, holding: Holding) -> None:
-        name = holding.name
-        holders[name, image_digest(holding.image or b"")].add(key)
-        if name not in frontiers or name in store:
-            return
-        if (image := _agreed_image(holding, frontiers[name], documents.rules)) is not None:
-            store.document(name).adopt(image)
-
-    def take_attested_image(_key: bytes, holding: Holding) -> None:
-        """Members may compact during the backup. Then only the newer image has all edits."""
-        known, image = store.find(holding.name), holding.image
-        if image is None or image == known.image:
-            return
-        if documents.is_attested(holders[holding.name, image_digest(image)]):
-            attested = Document(holding.name, documents.rules)
-            attested.adopt(image)
-            if attested.compactions > known.compactions:
-                store.put(attested)
-
+    store = Store(replay.importer.documents.rules)
+    images = _Images(store, replay)
+    # A liar's image can take any time and memory, so one without a proof is the last resort.
+    steps = images.take_agreed, images.compute_from_proven, images.take_attested, images.compute
     # Twice, because a member with a newer image has operations that follow those of the others.
     merge = partial(_merge, store)
-    for take in (take_agreed_image, take_attested_image, merge, merge):
+    for take in (*steps, merge, merge):
         for key, source in sources.items():
             with suppress(BackupDamagedError, BackupFaultError):
                 for holding in source():
@@ -81,29 +66,70 @@ def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
     return store
 
 
+class _Images:
+    """The ways in which a document of `store` gets its image from a member's holding."""
+
+    def __init__(self, store: Store, replay: Replay) -> None:
+        self._store = store
+        self._documents, self._frontiers = replay.importer.documents, replay.importer.frontiers
+        self._holders: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)
+
+    def _wanted(self, name: str) -> Frontier | None:
+        return None if name in self._store else self._frontiers.get(name)
+
+    def _is_attested(self, holding: Holding) -> bool:
+        holders = self._holders[holding.name, image_digest(holding.image or b"")]
+        return self._documents.is_attested(holders)
+
+    def take_agreed(self, key: bytes, holding: Holding) -> None:
+        name, image = holding.name, image_digest(holding.image or b"")
+        self._holders[name, image].add(key)
+        if (frontier := self._wanted(name)) is not None and frontier.image == image:
+            self._store.document(name).adopt(holding.image)
+
+    def compute(self, _key: bytes, holding: Holding) -> None:
+        if (frontier := self._wanted(holding.name)) is None:
+            return
+        if (image := _next_image(holding, frontier, self._documents.rules)) is not None:
+            self._store.document(holding.name).adopt(image)
+
+    def compute_from_proven(self, key: bytes, holding: Holding) -> None:
+        if holding.image is None or self._is_attested(holding):
+            self.compute(key, holding)
+
+    def take_attested(self, _key: bytes, holding: Holding) -> None:
+        """Members may compact during the backup. Then only the newer image has all edits."""
+        known, image = self._store.find(holding.name), holding.image
+        if image is not None and image != known.image and self._is_attested(holding):
+            attested = Document(holding.name, self._documents.rules)
+            attested.adopt(image)
+            if attested.compactions > known.compactions:
+                self._store.put(attested)
+
+
 def _merge(store: Store, _key: bytes, holding: Holding) -> None:
     document = store.find(holding.name)
-    for operation in holding.operations:
-        if document.receive(operation).reason == "signature":
-            raise BackupFaultError("an edit is forged")
+    _receive(document, holding)
     if len(document.graph):
         store.keep(document)
 
 
-def _agreed_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | None:
-    """The member's image, or the one that it is about to compute. None if that is not agreed."""
-    image = holding.image
-    if image_digest(image or b"") != frontier.image:
-        document = Document(holding.name, rules)
-        try:
-            if image is not None:
-                document.adopt(image)
-            for operation in holding.operations:
-                document.receive(operation)
-            image = document.image_input(frontier.heads).image()
-        except Exception:  # noqa: BLE001 - a liar's image can cause any error
-            return None
-    return image if image_digest(image or b"") == frontier.image else None
+def _receive(document: Document, holding: Holding) -> None:
+    for operation in holding.operations:
+        if document.receive(operation).reason in FORGED:
+            raise BackupFaultError("an edit is forged")
+
+
+def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | None:
+    """The image that the member is about to compute. None if that is not the agreed one."""
+    document = Document(holding.name, rules)
+    try:
+        document.adopt(holding.image)
+        _receive(document, holding)
+        image = document.image_input(frontier.heads).image()
+    except Exception:  # noqa: BLE001 - a liar's image can cause any error
+        return None
+    return image if image_digest(image) == frontier.image else None
 
 
 def joined_parts(files: Mapping[bytes, Path], replay: Replay) -> list[BackupPart]:
@@ -138,7 +164,8 @@ def _witness(file: Path) -> Witness:
 
 
 def _holdings(file: Path) -> Iterator[Holding]:
-    return holdings_in(islice(parts_of(pieces_of(file)), 1, None), 1)
+    # A liar could list millions of names, and each takes memory.
+    return islice(holdings_in(islice(parts_of(pieces_of(file)), 1, None), 1), DOCUMENTS_MAX)
 
 
 def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -> Holding:

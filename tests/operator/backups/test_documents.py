@@ -12,6 +12,7 @@ import pytest
 
 from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.image import Image, ObjectImage
 from dwcp.wire.backup import (
     FORMAT,
     BackupDocument,
@@ -28,11 +29,19 @@ from dwcp.wire.backup import (
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.envelope import Batch, batch_digest
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.operations import DocumentRequest
 from dwcp_operator.backups.documents import joined_parts
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_replica.store import Store
-from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
+from dwcp_replica.store.backup.documents import (
+    DocumentImporter,
+    Holding,
+    document_parts,
+    holdings_of,
+    witness_of,
+)
 from support.client.members import Members
 
 KEYS = Members()
@@ -115,10 +124,20 @@ def forged() -> list[Holding]:
     return [replace(holding, operations=[*first, Operation(last.author, last.body, bytes(64))])]
 
 
+def endless() -> list[Holding]:
+    """An image with a write that replaces itself. No next image can be computed from it."""
+    (holding,) = has(copy("ab", compacted=2))
+    writes = (0, None, (0,), True), (1, None, (), True)
+    root = ObjectImage("map", (), children=(("x", (ObjectImage("lww", (0,), writes=writes),)),))
+    image = msgspec.structs.replace(msgspec.msgpack.decode(holding.image, type=Image), root=root)
+    return [replace(holding, image=msgspec.msgpack.encode(image))]
+
+
 LIES: dict[str, Callable[[], list[Holding] | None]] = {
     "silent": lambda: None,
     "empty": list,
     "forged edit": forged,
+    "endless image": endless,
     "own image": lambda: has(copy("evil", compacted=4)),
     "no image at all": lambda: [replace(has(copy("ab"))[0], image=b"\x93garbage")],
     "heads that it withholds": lambda: [replace(has(copy("abcdef"))[0], operations=())],
@@ -144,8 +163,15 @@ def test_an_edit_that_only_one_honest_member_has_is_in_the_backup(
 
 def test_an_image_is_computed_if_no_member_has_followed_the_frontier_yet(tmp_path: Path) -> None:
     held = has(copy("abcd"))
-    texts, verified = restore(join(tmp_path, state("abc"), held, held, held, None))
+    texts, verified = restore(join(tmp_path, state("ab"), endless(), held, held, held))
     assert (texts, verified.warning) == ({"notes": "abcd"}, "")
+
+
+def test_a_source_is_not_read_beyond_an_edit_that_no_member_accepts(tmp_path: Path) -> None:
+    """Such edits cost a liar nothing, and the backup a signature check each."""
+    (holding,), held = has(copy("abc")), has(copy("a"))
+    junk = replace(holding, operations=[*copy("x", "other").operations(), *holding.operations])
+    assert restore(join(tmp_path, state(), [junk], held, held, held))[0] == {"notes": "a"}
 
 
 def test_members_vouch_for_an_image_if_they_compact_during_the_backup(tmp_path: Path) -> None:
@@ -223,6 +249,22 @@ def test_an_incremental_backup_that_lacks_a_new_image_is_noticed(tmp_path: Path)
     assert restore([*first, *added])[0] == {"notes": "abcd"}
     with pytest.raises(BackupError, match="lacks edits"):
         restore([*first, *filter(None, map(_without(BackupImage), added))])
+
+
+def test_an_edit_that_the_log_brought_before_its_epoch_is_merged_later() -> None:
+    chain = RecordChain(KEYS.genesis, KEYS.verifier, keeps_all=True)
+    later = msgspec.structs.replace(KEYS.genesis, epoch=1)
+    notes = Document("notes", replace(RULES, authors=EpochAuthors([KEYS.genesis, later])))
+    for epoch in (0, 1):
+        with notes.edit(KEYS.client, epoch) as edit:
+            edit.increment("count")
+    importer = DocumentImporter(chain, KEYS.verifier)
+    importer.log([DocumentRequest("notes", tuple(map(msgspec.msgpack.encode, notes.operations())))])
+    importer.merge_log()
+    assert importer.store.find("notes").view() == {"count": 1}
+    chain.records.append(later)
+    importer.follow_epochs()
+    assert importer.store.find("notes").view() == {"count": 2}
 
 
 def test_a_point_in_time_has_the_documents_of_the_last_backup_before_it(tmp_path: Path) -> None:

@@ -168,6 +168,10 @@ class DocumentImporter:
         """Accept the authors of all epochs that the backup has so far."""
         for record in self._chain.records:
             self._authors.add(record)
+        # An author can put an edit for a later epoch into the log.
+        for document in self.store:
+            for epoch in document.held.epochs():
+                document.epoch_known(epoch)
 
     @property
     def is_reading(self) -> bool:
