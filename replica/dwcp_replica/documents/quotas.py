@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt import BadValue, Document, Operation, Store
+from dwcp.crdt import BadValue, Document, Operation, Store, document_of
 from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.wire.documents.operations import Delete, Discard, Remove
+from dwcp.wire.documents.operations import Add, Delete, Discard, Remove
 from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp_replica.store import KeyStore
 
@@ -90,7 +90,9 @@ class Quotas:
         limits = []
         for operation in reversed(operations):
             kinds = _kinds_of_edits(operation)
-            limits.append(REMOVALS if kinds and kinds <= {Remove, Delete, Discard} else limit)
+            # A new document takes room for good, even if its only edit is a removal.
+            frees = kinds and kinds <= {Remove, Delete, Discard}
+            limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
             if kinds == {Remove}:
                 limit = max(limit, BEFORE_REMOVAL)
         kept, used_bytes = [], self.used_bytes
@@ -123,6 +125,8 @@ class Quotas:
 
 def _kinds_of_edits(operation: Operation) -> set[type]:
     try:
-        return {type(edit) for edit in decode_metered(operation.body).edits}
+        edits = decode_metered(operation.body).edits
     except (msgspec.DecodeError, BadValue, OverBudget, RecursionError):
         return set()
+    # A 2P-set keeps each value that is discarded, even one that it never had.
+    return {Add if getattr(edit, "kind", "") == "2p-set" else type(edit) for edit in edits}

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dwcp.crdt import Operation, Store
+from dwcp.wire.documents.operations import Discard, Remove
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from support.client.documents import write
+from support.crdt.costly import operation
 from support.crdt.people import document, rules, signers
 
 
@@ -53,6 +55,7 @@ def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
         edit.remove("body")
     removal = edit.operation
     assert removal is not None
+    quotas.measure(notes)
     quotas.share_bytes = 100_000
 
     def taken(used_bytes: int) -> list[int]:
@@ -65,3 +68,14 @@ def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
     assert taken(115_000) == [0, 1, 1]
     assert taken(125_000) == [0, 1, 0]
     assert taken(150_000) == [0, 0, 0]
+
+
+def test_removals_that_add_content_get_no_room_above_the_share() -> None:
+    """Otherwise one client could use up that room for good, and nobody could remove anything."""
+    removal = operation([Remove(("body",))])
+    discard = operation([Discard(("set",), "2p-set", "x" * 100)])
+    quotas = Quotas(Store(rules()))
+    quotas.used_bytes = quotas.share_bytes * 9 // 8
+    assert quotas.fitting([removal], from_member=False) == (), "it would create a document"
+    quotas.measure(document("notes"))
+    assert quotas.fitting([removal, discard], from_member=False) == (removal,)
