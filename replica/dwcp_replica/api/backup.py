@@ -152,7 +152,7 @@ class BackupHandler:
         left_ms = permit.expires_ms - int(time.time() * 1000)
         # A permit can be replayed by anyone who has seen it, so it must expire soon.
         if not 0 < left_ms <= PERMIT_MS_MAX:
-            return f"the permit is over, or longer than an hour: {how}"
+            return f"the permit is over, or longer than an hour, or a clock is wrong: {how}"
         return None
 
 

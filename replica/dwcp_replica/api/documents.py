@@ -339,7 +339,8 @@ class DocumentsHandler:
             return self._problems.json(401, "token", text)
         # A token can be replayed by anyone who has seen it, so it must expire soon.
         if not now_ms < token.expires_ms <= now_ms + TOKEN_MS_MAX:
-            return self._problems.json(401, "token-expired", "make a new token; it lasts an hour")
+            text = "make a new token; it lasts an hour. If it is new, compare the machines' clocks"
+            return self._problems.json(401, "token-expired", text)
         known = service.is_client(token.client)
         # The signature covers the cluster and the document's name, so the token opens nothing else.
         message = token.signing_bytes(service.genesis.hash(), name)
