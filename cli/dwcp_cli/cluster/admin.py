@@ -94,7 +94,7 @@ def verify_chain(data_dir: Path, file: Path | None) -> None:
     Old epochs are listed only if they changed the members, the clients or the admin key.
     """
     signed = load_genesis(data_dir)
-    chain = asyncio.run(newest_chain(signed.record, data_dir, warn))
+    chain = asyncio.run(newest_chain(signed.record, data_dir, warn, with_recent=True))
     if file is None:
         warn(STOLEN_KEYS)
     else:

@@ -112,9 +112,17 @@ async def order_epoch(
     raise NoAnswerError(f"no epoch began within {timeout_s:g} s: check `dwcp status`")
 
 
-async def newest_chain(genesis: EpochRecord, data_dir: Path, warn: Warn) -> RecordChain:
-    """Like `fetch_chain`, starting from the records in a directory. Raises AdminError."""
+async def newest_chain(
+    genesis: EpochRecord, data_dir: Path, warn: Warn, *, with_recent: bool = False
+) -> RecordChain:
+    """Like `fetch_chain`, starting from the records in a directory. Raises AdminError.
+
+    `with_recent` also fetches the recent records that the directory has skipped.
+    """
     known, trust = load_records(data_dir, warn), load_trust(data_dir)
+    if with_recent:
+        pairs = zip([genesis, *(one.record for one in known)], known, strict=False)
+        known = tuple(one for last, one in pairs if one.record.configuration != last.configuration)
     async with http_session() as http:
         return await fetch_chain(http, genesis, known, trust, warn)
 
