@@ -134,7 +134,7 @@ def test_only_the_newest_proofs_are_kept(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(proofs, "PROOFS_MAX", 2)
     kept = proofs.ProofArchive(tmp_path)
     for number in range(4):
-        kept.add(bytes([number]), EvidenceView(f"m{number}", "fork", 1, 1, b""))
+        kept.add(bytes([number]), EvidenceView(f"m{number}", "fork", 1, 1, b"", b""))
     Archive(tmp_path).prune()
     assert list(kept.by_member) == ["m2", "m3"]
     assert len(list(tmp_path.iterdir())) == 2
