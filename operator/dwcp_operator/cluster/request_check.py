@@ -19,6 +19,8 @@ from dwcp_operator.plan.observation import RequestResult
 
 RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 5.0
+NEW_KEY_S_MAX: Final = 15.0
+"""While the client's key is being replaced, no check can be made. The last result then stands."""
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
@@ -70,6 +72,14 @@ class RequestCheck:
             async with self._connect() as client:
                 self._note(await _ask(client, timeout_ms))
         except (errors.DWCPError, OSError) as error:
+            is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
+            if (
+                isinstance(error, errors.BadCluster)
+                and self.result == RequestResult()
+                and is_recent
+            ):
+                await asyncio.sleep(RETRY_S_MIN)
+                return
             self._note(RequestResult(problem=str(error)))
 
     def _note(self, result: RequestResult) -> None:

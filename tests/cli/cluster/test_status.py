@@ -10,6 +10,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from dwcp import Client
+from dwcp_operator.cluster import request_check
+from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.local.layout import Layout, read_supervisor
 from support.cli.local import Local
 
@@ -40,6 +43,30 @@ def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -
         assert "not available" in shared.refused("status")
     wait_for_reason(shared, "RequestsSucceed")
     assert "requests get through" in shared.here("status")
+
+
+async def test_a_check_fails_if_its_request_does_not_get_through(
+    shared: Local, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key_file = "client.key"
+    check = RequestCheck(
+        lambda: Client.from_directory(shared.root, documents=False, key_file=key_file), every_s=0
+    )
+
+    async def problem(request_timeout_ms: int = 10_000) -> str | None:
+        check.start_if_due(request_timeout_ms)
+        await check.wait()
+        assert check.result is not None
+        return check.result.problem
+
+    assert await problem() is None
+    key_file = "admin.key"  # not a client's key, like one that no epoch names yet
+    assert await problem() is None, "a change of the key is no outage"
+    key_file = "client.key"
+    monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
+    with frozen(*list(shared.pids().values())[:2]):
+        assert await problem(100) == "it got no answer within 0.3 s"
+    await check.close()
 
 
 @pytest.mark.slow
