@@ -25,8 +25,8 @@ from tools.commands import ROOT, run
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PREVIOUS = "8908a3fc211da95e81a18f78108b13f5a05222ee"
-OLDER_FORMAT = "6a9a7509eda9b50c78b922a33183f706c2a164a7"
-FOLDERS = ("cli", "client", "operator", "replica")
+OLDER_FORMAT = "1b4943cb434a35f757be028d0d7899c4f16548d8"
+FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
 import asyncio, json, sys, time
 from dwcp import Client
