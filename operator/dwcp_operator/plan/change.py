@@ -137,7 +137,10 @@ def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
 
 def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     report = member.report
-    return report is not None and agreed.final_index - report.applied_index <= LAG_MAX
+    # In a young restored cluster, a learner without any state would seem to lag only a little.
+    if report is None or report.applied_index == 0 < agreed.final_index:
+        return False
+    return agreed.final_index - report.applied_index <= LAG_MAX
 
 
 def _without_documents(wanted: Change, observed: Observed) -> list[str]:

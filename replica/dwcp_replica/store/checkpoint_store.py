@@ -50,6 +50,9 @@ class CheckpointStore:
         Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
         entries, after large deletes or copies (`ignore_value`), and when a user wants the space
         back. All members agree on this, because they count from the checkpoint before.
+
+        A restored cluster makes one after its first entry. New members cannot compute its state
+        from the log, and can copy it only at a stable checkpoint.
         """
         parameters = self._store.record.parameters
         self._log_bytes += body_bytes
@@ -63,6 +66,8 @@ class CheckpointStore:
             self._store.applied_index % parameters.checkpoint_interval == 0
             or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
             or defragments != self._before[1]
+            # Only a restored store begins with a compacted history.
+            or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
         return self.checkpoint() if is_due else None
 

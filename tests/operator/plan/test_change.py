@@ -319,6 +319,21 @@ def test_a_member_that_fails_on_a_new_revision_is_not_replaced() -> None:
     assert set(change.leaving) == {"demo-1"}
 
 
+@pytest.mark.parametrize(("applied", "is_ordered"), [(0, False), (1, True)])
+def test_learners_without_any_state_do_not_join_a_young_cluster(
+    applied: int, *, is_ordered: bool
+) -> None:
+    world = World(7).noted()
+    everyone = frozenset((*NAMES, *world.joining))
+    observed = replace(world, volumes=everyone, running=everyone).observed()
+    young = replace(
+        observed,
+        members=tuple(replace(m, report=report(0, 40, final_index=40)) for m in observed.members),
+        joining=tuple(replace(m, report=report(0, applied, ready=False)) for m in observed.joining),
+    )
+    assert any(isinstance(s, OrderMembers) for s in plan(world.desired(), young)) is is_ordered
+
+
 def test_a_stuck_learner_with_an_old_revision_is_recreated() -> None:
     world = replace(World(7).noted(), volumes=frozenset((*NAMES, "demo-4")))
     observed = world.observed()

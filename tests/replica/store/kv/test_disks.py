@@ -124,6 +124,19 @@ def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() ->
         assert (checkpoints.executed(100) is not None) is is_due, operation
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_restored_store_has_a_checkpoint_for_new_members_at_once(*, is_restored: bool) -> None:
+    log = MemberLog()
+    if is_restored:
+        log.store.key_store.keys.head.jump(10**15)
+    checkpoints = CheckpointStore(log.store)
+    due = []
+    for _ in range(2):
+        log.entry()
+        due.append(checkpoints.executed(100) is not None)
+    assert due == [is_restored, False]
+
+
 def test_small_requests_that_copy_large_values_make_a_checkpoint_due() -> None:
     log = MemberLog()
     checkpoints = CheckpointStore(log.store)
