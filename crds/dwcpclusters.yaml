@@ -434,7 +434,8 @@ spec:
               replaceAfter:
                 description: 'Replace a member that has not voted, or has lagged, for this long, if the
                   others have a quorum: 30s or more. 0s means never; use it before long maintenance. A
-                  member that lost its volume, or is proven to lie, is replaced at once.'
+                  member that lost its volume, has a log that cannot be repaired, or is proven to lie,
+                  is replaced at once.'
                 type: string
                 default: 1800s
                 pattern: ^[0-9]{1,6}(ms|s)$
@@ -1612,7 +1613,7 @@ spec:
                       maxLength: 64
                     clockSkewSeconds:
                       description: 'How far the member''s wall clock is ahead of those of most members
-                        (negative: behind). Only set from 5 s on.'
+                        (negative: behind). Empty if the difference is below 5 s.'
                       type: integer
                     appliedIndex:
                       description: The last log entry that the member has executed.
@@ -1623,6 +1624,11 @@ spec:
                     view:
                       description: 'The member''s view (in Raft: the term).'
                       type: integer
+                    viewReason:
+                      description: Why the leader changed when this view began, according to this member.
+                        Empty if the member has not seen the change.
+                      type: string
+                      maxLength: 64
                     disk:
                       description: The member's size on disk, and its free space.
                       type: object

@@ -132,8 +132,8 @@ def up(
 ) -> None:
     """Start a local cluster, or apply a changed manifest to it.
 
-    It applies what you have changed in the manifest since you last applied it. What commands such
-    as `dwcp scale` or `dwcp admin client add` have changed stays.
+    It prints and applies the fields that you have edited since you last applied the manifest. It
+    keeps the changes of commands such as `dwcp scale` and `dwcp admin client add`.
 
     In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
     """
@@ -184,7 +184,7 @@ def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
     from dwcp_operator.local.ports import NoFreePortsError
 
     try:
-        return prepare(data_dir, _load_manifest(file, data_dir), _announce)
+        return prepare(data_dir, _load_manifest(file, data_dir), partial(_announce, data_dir))
     except AlreadyRunningError:
         raise
     except (LocalError, NoFreePortsError) as error:
@@ -199,16 +199,16 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
 
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
-        generation = apply(layout, _load_manifest(file, data_dir), _announce)
+        generation = apply(layout, _load_manifest(file, data_dir), partial(_announce, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
             status = follow(layout, generation, timeout_s, _print_event)
-    show(status.manifest(), f"{file} is applied. {status.mode_reason}.")
+    show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
 
 
 def _preview(file: Path | None, data_dir: Path) -> None:
     """Show what `up` would do."""
     from dwcp_operator.local.errors import LocalError
-    from dwcp_operator.local.layout import Layout, Update, check_new, preview
+    from dwcp_operator.local.layout import Layout, Update, check_backup, check_new, preview
 
     layout, wanted = Layout(data_dir.absolute()), _load_manifest(file, data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
@@ -216,18 +216,32 @@ def _preview(file: Path | None, data_dir: Path) -> None:
             update = preview(layout, wanted)
         else:
             check_new(data_dir, wanted)
-            new = f"a cluster with {wanted.spec.replicas} members is created in {data_dir}"
+            if wanted.spec.restore is not None:
+                check_backup(wanted.spec.restore, wanted.spec)
+            new = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
             update = Update(wanted, [new], [])
-    _announce(update)
-    ending = "This was a dry run." if update.changes else "Nothing would change."
+    _announce(data_dir, update)
+    ending = (
+        "This was a dry run: nothing was changed." if update.changes else "Nothing would change."
+    )
     show({"changes": update.changes, "kept": update.kept}, ending)
 
 
-def _announce(update: Update) -> None:
+def _announce(data_dir: Path, update: Update) -> None:
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.status_file import read_status
+
     for change in update.changes:
         say(f"Change: {cell_text(change)}")
     if update.kept:
-        say(f"Kept as a command has set it: {', '.join(update.kept)}")
+        say(f"Kept, because a command has changed it: {', '.join(update.kept)}")
+    last = read_status(Layout(data_dir.absolute()))
+    quota_bytes = update.cluster.spec.quota_bytes
+    if last is not None and last.store is not None and last.store.overflows(quota_bytes):
+        say(
+            f"Warning: {last.store.data_bytes / 1024**2:.1f} MiB of data are too much for a quota "
+            f"of {quota_bytes / 1024**2:.0f} MiB. Puts fail until you delete keys or raise it."
+        )
 
 
 def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
@@ -415,6 +429,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         if skew_s := member.get("clockSkewSeconds"):
             way = "ahead of" if skew_s > 0 else "behind"
             click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
+    if reasons := _describe_view_reasons(tree):
+        click.echo(f"why the leader last changed: {reasons}")
     if disks := [_describe_disk(m["name"], m["disk"]) for m in tree["members"] if m.get("disk")]:
         click.echo("\n".join(disks))
     if store := tree.get("store"):
@@ -428,6 +444,15 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]
     click.echo(table(None, rows), nl=bool(rows))
+
+
+def _describe_view_reasons(tree: Mapping[str, Any]) -> str:
+    """Each reason with the members that give it, because they can differ, and one may lie."""
+    names: dict[str, list[str]] = {}
+    for member in tree["members"]:
+        if member.get("viewReason") and member.get("view") == tree.get("view"):
+            names.setdefault(member["viewReason"], []).append(member["name"])
+    return "; ".join(f"{reason} (from {', '.join(who)})" for reason, who in names.items())
 
 
 def _describe_disk(name: str, disk: Mapping[str, Any]) -> str:

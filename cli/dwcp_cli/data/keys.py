@@ -171,7 +171,9 @@ def with_client(
     except (errors.Indeterminate, errors.BrokenAnswer) as error:
         fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
-        fail(EXIT_REFUSED, error)
+        is_full = "database space exceeded" in str(error)
+        advice = ". Delete keys, or raise the quota: see `dwcp status`" if is_full else ""
+        fail(EXIT_REFUSED, f"{error}{advice}")
 
 
 def print_pairs(pairs: tuple[KeyValue, ...]) -> None:

@@ -285,6 +285,12 @@ def checked_genesis(name: str, body: bytes) -> SignedGenesis:
     return signed
 
 
+def _view_reason(status: StatusView) -> str | None:
+    change = status.last_leader_change
+    is_current = change is not None and (change.epoch, change.view) == (status.epoch, status.view)
+    return change.reason if change is not None and is_current else None
+
+
 def _report(status: StatusView, now: str) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # it holds the genesis, and has not replayed its log yet
@@ -319,6 +325,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         store=status.store,
         disk=status.disk,
         epoch_reason=status.epoch_reason and status.epoch_reason[:64],
+        view_reason=_view_reason(status),
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
         clock_skew_ms=status.clock_skew_ms,
     )

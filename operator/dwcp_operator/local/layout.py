@@ -17,7 +17,7 @@ import yaml
 from msgspec import Struct
 from pydantic import ValidationError
 
-from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT
+from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -27,7 +27,7 @@ from dwcp_operator.local.errors import (
 )
 from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
+from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
@@ -257,6 +257,16 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
         _check_unused(path)
 
 
+def check_backup(source: BackupSource, spec: ClusterSpec) -> tuple[Path, Origin]:
+    """Verify a backup, and check that it fits a new cluster. Raises RefusedChangeError."""
+    from dwcp_operator.local.restore import origin_of  # loads half of the replica
+
+    path, origin = origin_of(source)
+    if (problem := restore_problem(origin, spec)) is not None:
+        raise RefusedChangeError(problem)
+    return path, origin
+
+
 def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
     if wanted.spec.adopt is not None:
         raise RefusedChangeError(
@@ -291,11 +301,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     names = wanted.member_names
     source = wanted.spec.restore
     if source is not None:
-        from dwcp_operator.local.restore import origin_of  # loads half of the replica
-
-        path, origin = origin_of(source)
-        if (problem := restore_problem(origin, wanted.spec)) is not None:
-            raise RefusedChangeError(problem)
+        path, origin = check_backup(source, wanted.spec)
         replace_file(layout.backup, str(path).encode())
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
     chosen = ports.choose(2 * len(names))

@@ -172,6 +172,7 @@ class Report:
     clock_skew_ms: int | None = None
     disk: DiskView | None = None
     epoch_reason: str | None = None
+    view_reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -220,7 +220,7 @@ class ClusterSpec(Model):
     replace_after: Annotated[str, DURATION, checked(rules.replace_after_problem)] = "1800s"
     """Replace a member that has not voted, or has lagged, for this long, if the others have a
     quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
-    volume, or is proven to lie, is replaced at once."""
+    volume, has a log that cannot be repaired, or is proven to lie, is replaced at once."""
     hibernate: bool = False
     """Stop all members and keep their volumes. Set it to false to start them again. For local
     clusters, use `dwcp down`."""
@@ -354,14 +354,17 @@ class MemberStatus(Model):
     """What f+1 other members report about the member: lied, unheard, silent, mute, old-epoch or
     lagging."""
     clock_skew_seconds: int | None = None
-    """How far the member's wall clock is ahead of those of most members (negative: behind). Only
-    set from 5 s on."""
+    """How far the member's wall clock is ahead of those of most members (negative: behind). Empty
+    if the difference is below 5 s."""
     applied_index: int | None = None
     """The last log entry that the member has executed."""
     lag: int | None = None
     """Number of final log entries that the member lacks, as f+1 members report."""
     view: int | None = None
     """The member's view (in Raft: the term)."""
+    view_reason: Annotated[str, Field(max_length=64)] | None = None
+    """Why the leader changed when this view began, according to this member. Empty if the member
+    has not seen the change."""
     disk: DiskStatus | None = None
     """The member's size on disk, and its free space."""
     last_seen: Time | None = None

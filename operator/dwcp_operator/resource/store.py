@@ -71,6 +71,10 @@ class StoreStatus(Model):
     full: bool
     """Whether the alarm NOSPACE is raised."""
 
+    def overflows(self, quota_bytes: int) -> bool:
+        """True if the store would be full with this quota."""
+        return self.data_bytes * 16 > quota_bytes * 15
+
 
 class DiskStatus(Model):
     """A member's volume, as the member reports it."""

@@ -168,6 +168,7 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         applied_index=report.applied_index,
         lag=max(0, seen.agreed.final_index - report.applied_index),
         view=report.view,
+        view_reason=report.view_reason,
         disk=None if report.disk is None else _disk(report.disk),
         last_seen=report.seen_at,
         node=member.node,

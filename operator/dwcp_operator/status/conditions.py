@@ -191,10 +191,8 @@ def _available(seen: Situation) -> Verdict:
         return _accepts_writes(seen, f"{votes} in view {seen.agreed.view}")
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
-    what = (
-        f"{votes}, {need} are needed: see members; docs/how-to/backup.md says what to do when they"
-    )
-    return "False", Reason.QUORUM_LOST, f"{what} are permanently lost"
+    advice = "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
+    return "False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}"
 
 
 def _is_full(seen: Situation) -> bool:
@@ -345,7 +343,8 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     if seen.hibernates:
         return "Unknown", Reason.HIBERNATED, _HIBERNATED
     if spare < 0:
-        return "True", Reason.QUORUM_LOST, f"{-spare} more members must vote before writes resume"
+        missing = "1 more member" if spare == -1 else f"{-spare} more members"
+        return "True", Reason.QUORUM_LOST, f"{missing} must vote before writes resume"
     if spare == 0:
         return (
             "True",
@@ -385,7 +384,8 @@ def _mode_settled(seen: Situation) -> Verdict:
 
 def _store_full(seen: Situation) -> Verdict:
     """The messages have no sizes, because each change of a message is written at once."""
-    store, advice = seen.agreed.store, "delete keys, or raise spec.storage.size and spec.quota"
+    store = seen.agreed.store
+    advice = "delete keys, or raise the quota (spec.storage.size, and spec.quota if it is set)"
     if store is None:
         return "Unknown", Reason.NO_AGREEMENT, "too few members report the store's size"
     low = [

@@ -19,7 +19,7 @@ def mode_reason(
             return f"{runs}: {why}"
         return f"{runs}: {wanted} is {why} and takes over as soon as the members agree"
     if round_trip_us is None:
-        return f"{runs}: the members have not measured their network yet"
+        return f"{runs}: the round trip to a quorum is unknown"
     mode, where = _range(rule, round_trip_us)
     measured = f"{round_trip_us / 1000:.1f} ms to a quorum," if exact else "round trip to a quorum"
     follows = "" if mode == runs else f"; switches to {mode} if this lasts"

@@ -30,7 +30,7 @@ _WAITS: Final[dict[WaitReason, str]] = {
     WaitReason.ADOPTED_VOLUME: "{0} to show the adopted volume",
     WaitReason.BACK_OFF: "a moment before {0} is started again",
     WaitReason.IDENTITY: "{0} to show its identity",
-    WaitReason.START: "{0} to start",
+    WaitReason.START: "{0} to start or to answer",
     WaitReason.READY: "{0} to vote",
     WaitReason.ROLLED: "{0} to be back",
     WaitReason.QUORUM: "a quorum without {0}",

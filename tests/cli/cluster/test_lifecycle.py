@@ -165,6 +165,8 @@ RESOURCE = {
                 "ready": True,
                 "endpoint": "http://x",
                 "suspicion": "silent",
+                "view": 7,
+                "viewReason": "timeout",
             }
         ],
         "lastSwitch": {
@@ -255,6 +257,7 @@ def test_status_shows_suspicions_and_the_last_mode_switch(kubeconfig: Path) -> N
     result = run_status("--cluster", "demo", "-n", "prod")
     assert result.exit_code == 0, result.output
     assert "demo-0: suspicion: silent" in result.stdout
+    assert "why the leader last changed: timeout (from demo-0)" in result.stdout
     decided = "Datacenter to Internet at index 70 (network): round trip 120.00 ms"
     assert f"mode decided last: {decided}" in result.stdout
 
@@ -286,7 +289,7 @@ def test_a_dry_run_shows_the_changes_and_makes_none(tmp_path: Path) -> None:
     root, file = tmp_path / "d", tmp_path / "cluster.yaml"
     words = ["-f", str(file), "--data", str(root), "--dry-run"]
     file.write_text(DEFAULT_MANIFEST.read_text())
-    assert "with 4 members is created" in CliRunner().invoke(up, words).stdout
+    assert "create a cluster with 4 members" in CliRunner().invoke(up, words).stdout
     assert not root.exists()
     prepare(root, load_manifest(file))[1].release()
     assert "Nothing would change" in CliRunner().invoke(up, words).stdout
@@ -294,3 +297,12 @@ def test_a_dry_run_shows_the_changes_and_makes_none(tmp_path: Path) -> None:
     file.write_text(file.read_text().replace("replicas: 4", "replicas: 7"))
     assert "Change: spec.replicas: 4 -> 7" in CliRunner().invoke(up, words).stdout
     assert (root / "manifest.yaml").read_bytes() == stored
+
+
+def test_a_dry_run_checks_the_backup(tmp_path: Path) -> None:
+    file = tmp_path / "cluster.yaml"
+    source = {"backup": {"file": str(tmp_path / "none"), "genesisHash": "ab" * 32}}
+    file.write_text(f"{DEFAULT_MANIFEST.read_text()}  bootstrap: {json.dumps(source)}\n")
+    result = CliRunner().invoke(up, ["-f", str(file), "--data", str(tmp_path / "d"), "--dry-run"])
+    assert result.exit_code == 1
+    assert "none cannot be read" in result.stderr

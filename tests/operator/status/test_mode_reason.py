@@ -19,7 +19,7 @@ AUTO = ModeRule(near_ms=10, far_ms=50)
             1100,
             "Internet: 1.1 ms to a quorum, below 10 ms; switches to Datacenter if this lasts",
         ),
-        (AUTO, "Internet", None, "Internet: the members have not measured their network yet"),
+        (AUTO, "Internet", None, "Internet: the round trip to a quorum is unknown"),
         (AUTO, None, 1100, "Unknown: too few members report the same mode"),
         (ModeRule(fixed="Datacenter"), "Datacenter", 80_000, "Datacenter: set by spec.mode"),
         (
