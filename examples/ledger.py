@@ -6,7 +6,7 @@
 Every replica executes the same transfers in the same order, each exactly once. The client accepts
 an answer if f+1 replicas signed the same one, so f lying replicas cannot invent money.
 
-You write only `apply`. `RecordsMachine` takes care of snapshots, restarts, and replicas that have
+You write only `apply`. `RecordsMachine` takes care of storage, restarts, and replicas that have
 to catch up.
 """
 
