@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
+from dwcp.wire.envelope import Batch
+from dwcp.wire.members.peer import PrePrepare
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.state.cluster_clock import (
     AHEAD_MS,
@@ -14,6 +16,7 @@ from dwcp_replica.consensus.state.cluster_clock import (
     ClusterClock,
 )
 from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.scripted_liar import ScriptedLiar
 
 DAY_MS = 86_400_000
 BEAT_MS, TIMEOUT_MS = 500, 2000
@@ -164,3 +167,17 @@ def test_a_member_that_hears_only_a_liar_does_not_know_its_skew() -> None:
     talk.crash(3)
     talk.wait(1500)
     assert talk.replicas[0].clock_skew_ms is None
+
+
+def test_a_lying_leader_cannot_add_up_the_tolerance_over_restarts_of_a_member() -> None:
+    """The others would never accept that member's log, and they need it once the liar is silent."""
+    stage = ScriptedLiar(liar=0)
+    stage.lost = lambda source, _target, _message: source == 1
+    for index in range(1, 7):
+        prev = stage.replicas[1]._core.log.tip.hash
+        batch = Batch(index * AHEAD_MS, (stage.envelope("k", str(index)),))
+        stage.tell([1], PrePrepare(stage.entry(1, index, prev, batch)))
+        stage.restart(1)
+    stage.lost = lambda _source, _target, _message: False
+    assert stage.makes_progress()
+    assert stage.replicas[1]._core.log.stamp_ms <= INHERITED_MS

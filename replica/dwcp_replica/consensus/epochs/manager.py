@@ -49,6 +49,7 @@ from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence, peers
 from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
 from dwcp_replica.consensus.transfer import state_source
 
 FETCH_AGAIN_MS: Final = 500
@@ -512,7 +513,10 @@ class EpochManager:
         Clocks are not enough to make it unique: after a power cut, both may start at the same time
         again.
         """
-        core.clock.start(max(core.log.stamp_ms, self.past.history.stamp_ms))
+        # A lying leader could otherwise use the tolerance again with each restart, until this log
+        # is too far ahead for the others ever to accept it.
+        logs = ((core.log, core.certificates.final), (self.past.history, self.past.final))
+        core.clock.start(max(min(log.stamp_ms, log.stamp_at(at) + AHEAD_MS) for log, at in logs))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)
         # An answer from before the crash could name too low an epoch. The nonce keeps it from being
         # replayed (epochs.md, Damaged tail).
