@@ -20,13 +20,13 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.admin_orders import admin_key_order
 from dwcp.wire.members.switch import CLIENTS_MAX
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
-from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.cluster_state import AdminKeys
 from dwcp_operator.errors import StoreError
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange, MembershipStatus
+from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
 
@@ -81,7 +81,8 @@ class AdminKey:
         if members is not None:
             later = [one for one in chain.records if one.epoch > members.epoch]
             for old, new in pairwise([chain.at(members.epoch) or record, *later]):
-                if what := ", ".join(self._foreign(old, new, members, has_keys=keys is not None)):
+                due = old_keys(chain, members, old)
+                if what := ", ".join(self._foreign(old, new, due, has_keys=keys is not None)):
                     foreign.append(ForeignChange(epoch=new.epoch, what=what[:300]))
         is_known = known is not None and known.epoch == record.admin_epoch
         return AdminKeyStatus(
@@ -93,9 +94,12 @@ class AdminKey:
         )
 
     def _foreign(
-        self, old: EpochRecord, new: EpochRecord, members: MembershipStatus, *, has_keys: bool
+        self, old: EpochRecord, new: EpochRecord, due: tuple[str, ...], *, has_keys: bool
     ) -> Iterator[str]:
-        """What a record brings that the operator has not asked for, one phrase each."""
+        """What a record brings that the operator has not asked for, one phrase each.
+
+        `due` are the members that the operator still has to give a new key.
+        """
         if has_keys and new.admin != old.admin and new.admin not in self._own:
             yield "another admin key"
         for client in new.clients:
@@ -103,7 +107,7 @@ class AdminKey:
                 yield f"client {client.name}"
         for member in new.members:
             is_joining = old.member_named(member.name) is None and member.name in self._own
-            if not (member in old.members or is_joining or _is_rekeyed(member, old, members)):
+            if not (member in old.members or is_joining or _is_rekeyed(member, old, due)):
                 yield f"member {member.name}"
 
     def _remember_own(self, keys: AdminKeys | None, joining: tuple[str, ...]) -> None:
@@ -154,11 +158,10 @@ class AdminKey:
             )
 
 
-def _is_rekeyed(member: Member, old: EpochRecord, members: MembershipStatus) -> bool:
+def _is_rekeyed(member: Member, old: EpochRecord, due: tuple[str, ...]) -> bool:
     """True if the operator was asked to give this member a new key, and nothing else changed."""
     number = old.member_named(member.name)
     if number is None:
         return False
     rekeyed = msgspec.structs.replace(old.members[number], identity=member.identity)
-    asked = members.keys
-    return member == rekeyed and asked is not None and asked.member in (None, member.name)
+    return member == rekeyed and member.name in due

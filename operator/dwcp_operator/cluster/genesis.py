@@ -104,7 +104,7 @@ class Genesis:
             record.epoch,
             tuple(m.name for m in record.members),
             frozenset(used),
-            old_keys=_old_keys(self.chain, known),
+            old_keys=old_keys(self.chain, known, self.chain.current),
         )
 
     def admin_key(self) -> Ed25519Signer:
@@ -247,13 +247,13 @@ def _chain(signed: SignedGenesis, epochs: bytes | None) -> RecordChain:
     return chain
 
 
-def _old_keys(chain: RecordChain, known: MembershipStatus | None) -> tuple[str, ...]:
-    """The members whose keys are older than the last requested rotation."""
+def old_keys(
+    chain: RecordChain, known: MembershipStatus | None, record: EpochRecord
+) -> tuple[str, ...]:
+    """The members of `record` whose keys are older than the last requested rotation."""
     if known is None or known.keys is None:
         return ()
     before = chain.at(known.keys.epoch - 1)
     old = {member.identity for member in before.members} if before is not None else set()
     only = known.keys.member
-    return tuple(
-        m.name for m in chain.current.members if m.identity in old and only in (None, m.name)
-    )
+    return tuple(m.name for m in record.members if m.identity in old and only in (None, m.name))

@@ -24,6 +24,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.resource.cluster import (
     ROTATE_ADMIN_KEY_ANNOTATION,
     ClusterStatus,
+    KeyRotationStatus,
     MembershipStatus,
 )
 from support.kube.apiserver import ApiServer, serving
@@ -41,6 +42,7 @@ class Stage:
     ) -> None:
         assert genesis.chain is not None
         self.server, self._api, self._http, self.chain = server, api, http, genesis.chain
+        self.keys: KeyRotationStatus | None = None
 
     async def operator(self) -> AdminKey:
         self.platform = platform_of(self._api)
@@ -80,6 +82,7 @@ class Stage:
         members = MembershipStatus(
             epoch=self.record.epoch, record="0" * 64, names=names, used=names, joining=joining
         )
+        members = members.model_copy(update={"keys": self.keys})
         written = ClusterStatus(admin_key=self.status, membership=members)
         assert await self.platform.write_status(written)
         return {str(one.reason): one.message for one in admin.concerns(self.status)}
@@ -157,3 +160,14 @@ async def test_the_status_says_so_if_a_thief_rotates_first() -> None:
         with pytest.raises(StoreError, match="not the one in force"):
             await (await stage.operator()).round(votes=True)
         assert stage.stored().keys() == {"admin.key", "admin.next.key"}, "nothing is erased"
+
+
+async def test_an_old_request_for_new_keys_does_not_hide_a_thiefs_key() -> None:
+    async with staged() as stage:
+        stage.keys = KeyRotationStatus(asked="2030", epoch=1)
+        await stage.concerns()
+        first, *others = stage.record.members
+        stage.begin_epoch(members=(replace(first, identity=b"o" * 32), *others))
+        assert await stage.concerns() == {}
+        stage.begin_epoch(members=(replace(first, identity=b"t" * 32), *others))
+        assert f"member {first.name} in epoch 2" in (await stage.concerns())["AdminKeyMisused"]
