@@ -25,6 +25,7 @@ from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.state.checkpoints import Checkpoints
+from dwcp_replica.consensus.state.epoch_end import EpochEnd
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import (
@@ -36,6 +37,7 @@ from dwcp_sim.scenario import (
     Refresh,
     Replace,
     Resize,
+    RotateAdminKey,
     SendPanics,
 )
 from dwcp_sim.world.network import Link
@@ -209,6 +211,11 @@ def change_of_members_dropped(patches: Patches) -> None:
     patches.set(RecordChain, "prune", prune)
 
 
+def overdue_checkpoint_skipped(patches: Patches) -> None:
+    """Each epoch ends at its first checkpoint, so none ever becomes stable."""
+    patches.set(EpochEnd, "note_checkpoint", lambda _self, **_overdue: None)
+
+
 REFRESHED: Final = Setting(n=4, liars={}, faults=(Refresh(150), Refresh(600), Refresh(1100)))
 SEALED_LONG: Final = Setting(
     n=4,
@@ -266,6 +273,16 @@ MANY_EPOCHS: Final = Setting(
 )
 """A member is away while the others replace a member and drop records."""
 
+IDLE_EPOCHS: Final = Setting(
+    n=4,
+    operations=0,
+    interval=2,
+    liars={},
+    faults=tuple(map(RotateAdminKey, range(100, 132))),
+    network=Link(1, 1),
+)
+"""One epoch follows another, with no entries but their SWITCH."""
+
 TAIL: Final = Setting(
     n=4,
     interval=4,
@@ -295,6 +312,7 @@ BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("votes-without-state", votes_without_state, JOINING_LATE, 40),
     ("needed-record-dropped", needed_record_dropped, MANY_EPOCHS, 20),
     ("change-of-members-dropped", change_of_members_dropped, MANY_EPOCHS, 20),
+    ("overdue-checkpoint-skipped", overdue_checkpoint_skipped, IDLE_EPOCHS, 10),
     ("own-tail-treated-as-final", own_tail_treated_as_final, TAIL, 50),
     ("unmuted-at-once", unmuted_at_once, DAMAGED_TAIL, 50),
 )

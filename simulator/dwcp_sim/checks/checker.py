@@ -15,7 +15,7 @@ from msgspec import structs
 
 from dwcp._session.outcomes import Answered
 from dwcp._session.reply_checker import Lie
-from dwcp.wire.envelope import decode_results
+from dwcp.wire.envelope import decode_batch, decode_results
 from dwcp.wire.epochs import EpochReady
 from dwcp.wire.members.peer import Append, Appended, Commit, Entry, Header, PeerMessage, Prepare
 from dwcp.wire.members.switch import SwitchRequest
@@ -99,6 +99,7 @@ class Checker:
         self._position: dict[int, tuple[int, int]] = {}
         self._held_at_start: dict[int, int] = {}
         self._stable: dict[tuple[int, int], int] = {}
+        self._newest_stable = 0
         self._states: dict[int, bytes] = {}
         self._certified: dict[tuple[int, int, int], bytes] = {}
         self._beats: set[tuple[int, int, int]] = set()
@@ -130,6 +131,8 @@ class Checker:
             self._fail(host, f"promise: {broken}")
         if isinstance(record, EntryRecord) and self._scenario.store is not None:
             self._entries[record.entry.header.hash()] = record.entry
+        if isinstance(record, EntryRecord) and not self._liars:
+            self._check_overdue_checkpoint(host, record.entry)
         if isinstance(record, EpochBegun):
             self._check_epoch_record(host, record.certified.record, record.certified.view)
         if not isinstance(record, CertificateRecord):
@@ -148,6 +151,18 @@ class Checker:
             )
         elif kind == "commit":
             self._check_final(host, header.index, hash_, header.epoch)
+        else:
+            self._newest_stable = max(self._newest_stable, header.index)
+
+    def _check_overdue_checkpoint(self, host: Host, entry: Entry) -> None:
+        """Long after the last stable checkpoint, no SWITCH may cut off the votes for the next."""
+        index, record = entry.header.index, self._records.get(entry.header.epoch)
+        if record is None or index - self._newest_stable <= 3 * self._window:
+            return
+        interval = record.parameters.checkpoint_interval
+        is_past = index // interval > record.start_index // interval
+        if is_past and decode_batch(entry.body).switch is not None:
+            self._fail(host, f"checkpoint: a SWITCH at {index} prevents an overdue one")
 
     def _learn_decided_records(self, host: Host) -> None:
         """Learn about decided records that are on nobody's disk yet.
@@ -395,6 +410,7 @@ class Checker:
         if index <= self._stable.get(key, 0):
             self._fail(host, f"checkpoint: went from {self._stable[key]} to {index}")
         self._stable[key] = index
+        self._newest_stable = max(self._newest_stable, index)
         same = {m for m, one in self._promises.items() if one.states.get(index) == state}
         self._check_quorum(host, same, f"stable checkpoint {index}", host.epoch)
 
