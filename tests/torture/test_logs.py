@@ -60,3 +60,12 @@ def test_an_unexpected_error_is_reported_unless_we_caused_it(tmp_path: Path) -> 
     theirs = record("error", "background-failure", exception="ValueError: negative")
     add(path, ours, cut, theirs, record("error", "disk-full"), "Traceback", "5")
     assert logs.unplanned() == [theirs]
+
+
+def test_a_damaged_log_is_reported_unless_we_damaged_it(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    logs, line = Logs(Layout(tmp_path)), json.dumps({"level": "critical", "event": "log-damaged"})
+    logs.expect_log_damage("m-0")
+    for name in ("m-0", "m-1"):
+        (tmp_path / "logs" / f"{name}.log").write_text(f"{line}\n")
+    assert logs.unplanned() == [line]

@@ -240,6 +240,7 @@ class LocalCluster:
 
     async def _damage_log(self, name: str, dice: Random) -> None:
         """The cluster must heal by itself, with a new epoch or a new member."""
+        self._logs.expect_log_damage(name)
         await self._damage(name, "wal/*.seg", dice)
 
     async def _damage_data(self, name: str, dice: Random) -> None:

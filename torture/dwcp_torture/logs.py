@@ -28,6 +28,11 @@ class Logs:
         """For each log: the bytes read, and the time of its last rotation."""
         self._kills: Counter[str] = Counter()
         self._excused: set[str] = set()
+        self._damaged: set[str] = set()
+
+    def expect_log_damage(self, name: str) -> None:
+        """Note that this member's log is about to be damaged on purpose."""
+        self._damaged.add(name)
 
     def excuse(self, name: str) -> None:
         """Note that this member may stop or log errors from now on, until it is replaced."""
@@ -46,7 +51,8 @@ class Logs:
                 problems.append(line)
         for path in sorted((self._layout.root / "logs").glob("*.log")):
             if path.stem not in self._excused:
-                problems += (line for line in self._added(path) if _is_fault(line))
+                expected = "log-damaged" if path.stem in self._damaged else ""
+                problems += (line for line in self._added(path) if _is_fault(line, expected))
         return problems
 
     def _is_planned(self, ended: re.Match[str]) -> bool:
@@ -78,7 +84,7 @@ def _after(path: Path, offset: int) -> bytes:
     return b""
 
 
-def _is_fault(line: str) -> bool:
+def _is_fault(line: str, expected_event: str) -> bool:
     """True for a critical message, and for an error that no code expected.
 
     A background task that fails is started again and logs its exception.
@@ -87,7 +93,7 @@ def _is_fault(line: str) -> bool:
         event = json.loads(line)
     except ValueError:
         return False
-    if not isinstance(event, dict):
+    if not isinstance(event, dict) or event.get("event") == expected_event:
         return False
     if event.get("level") == "critical":
         return True
