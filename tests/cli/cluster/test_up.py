@@ -204,6 +204,7 @@ def test_a_partly_signed_genesis_is_completed_and_not_created_again(cluster: Loc
             stored.unlink()
             shutil.rmtree(stored.parent / "wal")
             (stored.parent / "wal").mkdir()
+            (stored.parent / "log-opened").unlink()
     cluster.ok("up", "--detach")
     again = msgspec.msgpack.decode(
         (cluster.root / "genesis.msgpack").read_bytes(), type=SignedGenesis

@@ -147,7 +147,8 @@ def test_honest_members_converge_despite_liars_and_equivocating_authors(
         world.submit(near, typed(number % 5, seen, "honest "))
         world.pass_ms(100)
     world.join_all()
-    world.run(lambda: world.converged(*honest))
+    # The honest members can be equal before the liars have passed on any fork.
+    world.run(lambda: world.converged(*honest) and len(world.document(honest[0]).graph) > 30)
     first, *others = (world.document(number) for number in honest)
     for other in others:
         assert other.view() == first.view()

@@ -226,7 +226,8 @@ class _Round:
             order = replace(order, sig=self.members.admin.sign(order.signing_bytes(scope)))
         elif self.draw.random() < 0.8:
             valid = [SwitchRequest(record.epoch, "pbft", n, bytes(64)) for n in (2, 3)]
-            asked = (replace(one, protocol=order.protocol) for one in (*valid, *order.requests))
+            more = order.requests if self.draw.random() < 0.5 else ()  # nearly always invalid
+            asked = (replace(one, protocol=order.protocol) for one in (*valid, *more))
             sign = [signer.sign for signer in self.members.signers]
             signed = (replace(r, sig=sign[r.member % 4](r.signing_bytes(scope))) for r in asked)
             order = replace(order, requests=tuple(signed))
