@@ -182,7 +182,7 @@ class ConnectHandler:
             return self._problems.json(503, TOO_MANY, message)
         response = web.WebSocketResponse(compress=False)
         await response.prepare(request)
-        if request.transport is None:
+        if request.transport is None or self._host.service() is None:
             return response
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)

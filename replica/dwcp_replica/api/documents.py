@@ -127,7 +127,7 @@ class DocumentsHandler:
             return self._problems.json(503, "too-many-connections", message)
         response = web.WebSocketResponse(compress=False)
         await response.prepare(request)
-        if request.transport is None:
+        if request.transport is None or self._host.service() is None:
             return response
         socket = FrameSocket(request.transport, FRAME_BYTES_MAX, HEARTBEAT_S)
         self._sockets.add(socket)
@@ -225,8 +225,7 @@ class DocumentsHandler:
 
     async def post(self, request: web.Request) -> web.Response:
         """Accept operations. Answers 200 with receipts for those that are now durable."""
-        documents = self._host.documents()
-        if documents is None:
+        if self._host.documents() is None:
             return self._not_running()
         try:
             message = _decode_sync(await read_body(request, FRAME_BYTES_MAX))
@@ -234,6 +233,8 @@ class DocumentsHandler:
             return self._problems.json(413, "too-large", f"at most {FRAME_BYTES_MAX} bytes")
         except msgspec.DecodeError as error:
             return self._problems.json(400, "malformed", f"not a MessagePack SyncMessage: {error}")
+        if (documents := self._host.documents()) is None:  # it stopped during the upload
+            return self._not_running()
         if len(message.operations) > OPERATIONS_MAX:
             text = f"at most {OPERATIONS_MAX} operations at once: send several requests"
             return self._problems.json(413, "too-large", text)

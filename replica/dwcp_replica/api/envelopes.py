@@ -74,8 +74,7 @@ class EnvelopeHandler:
 
     async def post(self, request: web.Request) -> web.Response:
         """Answer with a Reply, Busy or Rejected, or 504 when it takes too long."""
-        service = self._host.service()
-        if service is None:
+        if self._host.service() is None:
             return self._problems.not_running(self._host.readiness())
         timeout_ms = _timeout_ms(request.query.get("timeout_ms"))
         if timeout_ms is None:
@@ -85,6 +84,8 @@ class EnvelopeHandler:
             decoded = decode_request(await read_body(request, MAX_ENVELOPE_BYTES))
         except BodyTooLargeError:
             decoded = TOO_LARGE
+        if (service := self._host.service()) is None:  # it stopped during the upload
+            return self._problems.not_running(self._host.readiness())
         if not isinstance(decoded, Envelope | Query):
             return _respond(service.unreadable(*decoded))
         answer = await _ask(service, decoded, timeout_ms)

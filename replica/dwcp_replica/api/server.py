@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from typing import Final
 
@@ -65,10 +66,9 @@ class ApiServer:
 
     async def disconnect_clients(self) -> None:
         """Close every client's connection."""
-        await self._connect.close()
+        await asyncio.gather(self._connect.close(), self._documents.close())
 
     async def close(self) -> None:
         """Close every connection and stop listening."""
-        await self._connect.close()
-        await self._documents.close()
+        await self.disconnect_clients()
         await self._port.close()

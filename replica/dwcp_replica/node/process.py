@@ -275,7 +275,11 @@ class ReplicaProcess:
                 for task in work:
                     task.cancel()
         finally:
-            await running.close()
+            self.running = None
+            try:
+                await self._api.disconnect_clients()  # after a failure, they are still connected
+            finally:
+                await running.close()
         if running.removed.is_set():
             await self._retire(running)
 

@@ -201,6 +201,7 @@ class RunningReplica:
 
     def _set_up_documents(self, recovered: Recovered, signer: Signer) -> None:
         """Open the shared documents. Their own thread will load them."""
+        self._is_closed = False
         member = MemberDocuments(
             path=self._directory.documents_path,
             records=tuple(recovered.core.chain.records),
@@ -279,8 +280,8 @@ class RunningReplica:
                 self._submit(vote)
 
     def _key_store(self) -> KeyStore | None:
-        """The store with the documents' agreed settings; None during a state transfer."""
-        return None if self.store.target is not None else self.store.key_store
+        """The store with the documents' agreed settings; None in a transfer or after `close`."""
+        return None if self._is_closed or self.store.target is not None else self.store.key_store
 
     def _submit(self, envelope: Envelope) -> None:
         """Submit this replica's own request to the log, if it is a member."""
@@ -441,6 +442,7 @@ class RunningReplica:
 
     async def close(self) -> None:
         """Close connections and the log, once the tasks have ended."""
+        self._is_closed = True  # requests about documents may still be under way
         await self.mesh.close()
         self._threads.shutdown()
         await self.documents.close()
