@@ -47,6 +47,7 @@ from dwcp.wire.members.peer import (
     VoteRequest,
 )
 from dwcp.wire.members.switch import AdminSwitch, Hold, SwitchRequest
+from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     Member,
@@ -115,6 +116,8 @@ class Conversation:
         self.executed: list[list[tuple[int, bytes]]] = [[] for _ in range(n)]
         self.due: list[deque[Entry]] = [deque() for _ in range(n)]
         self.executing = [False] * n
+        self.bytes_since_checkpoint: dict[int, int] = {}
+        """By index. As in the real store, large entries make a checkpoint due."""
         self.inbox: list[tuple[int, int, PeerMessage]] = []
         self.cut: set[tuple[int, int]] = set()
         self.down: set[int] = set()
@@ -373,15 +376,20 @@ class Conversation:
                 assert isinstance(op, PutRequest)
                 self.executed[me].append((entry.header.index, op.value))
         index = entry.header.index
-        due = index % self.replicas[me].record.parameters.checkpoint_interval == 0
+        parameters = self.replicas[me].record.parameters
+        size_bytes = self.bytes_since_checkpoint.get(index - 1, 0) + len(entry.body)
+        is_large = size_bytes >= checkpoint_bytes(parameters.quota_bytes)
+        due = is_large or index % parameters.checkpoint_interval == 0
+        self.bytes_since_checkpoint[index] = 0 if due else size_bytes
         return Applied(index, self.state(me) if due else None, has_garbage=self.has_garbage(index))
 
     def after(self, me: int, ready: Ready) -> None:
         """Handle an engine's other effects."""
 
     def state(self, me: int) -> bytes:
-        """The digest of what a member has executed."""
-        return digest("state", repr(self.executed[me]).encode())
+        """The digest of what a member has executed. Only the start of a large value counts."""
+        executed = [(index, value[:1000]) for index, value in self.executed[me]]
+        return digest("state", repr(executed).encode())
 
     def _transcribe(self, me: int, ready: Ready) -> None:
         for record in ready.persist:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import Submit
+from support.consensus.conversation import Conversation
 from support.consensus.delayed import DelayedConversation
 
 
@@ -28,3 +30,17 @@ def test_a_long_queue_causes_no_view_change() -> None:
     assert len(talk.values(1)) == 200
     views = [replica.status().view for replica in talk.replicas]
     assert views == [1, 1, 1, 1], f"given up: {views}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+@pytest.mark.parametrize("at_once", [1, 40])
+def test_large_writes_wait_for_no_timer(protocol: Protocol, at_once: int) -> None:
+    """They pass the water mark in bytes while the clock stands still."""
+    talk = Conversation(protocol=protocol)
+    talk.wait(100)
+    for count in range(at_once, 41, at_once):
+        for _ in range(at_once):
+            talk.submit(0, "k", "x" * 1_000_000)
+        talk.deliver()
+        assert [len(talk.values(member)) for member in range(4)] == [count] * 4
