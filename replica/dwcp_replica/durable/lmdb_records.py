@@ -125,6 +125,8 @@ class LmdbRecords:
         self.guard: CommitGuard | None = None
         self.view_bytes_max = sys.maxsize
         """If a commit makes the file grow beyond this size, all views are closed."""
+        self.history_bytes_max = sys.maxsize
+        """A checkpoint with more new history than this is not written, as if the disk were full."""
         self.failure: str | None = None
         """Why the last commit failed; None if it succeeded."""
         self.unsaved_bytes = 0
@@ -396,6 +398,8 @@ class LmdbRecords:
         if self.guard is not None:
             self.guard.before_commit()
         due = self._due(upto)
+        if upto != NOW and _is_history_above(due.records, self.history_bytes_max):
+            raise DiskFull("the history would take the log's room: compact it")
         nodes = {_place(place): node for place, node in due.nodes.items()}
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
         changes = {
@@ -503,6 +507,13 @@ class LmdbRecords:
     def _close_views(self) -> None:
         for view in list(self._views):
             view.close()
+
+
+def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> bool:
+    if sum(map(len, filter(None, records.values()))) <= limit_bytes:
+        return False  # the usual case, and much faster
+    events = (value for key, value in records.items() if value and key[0] == EVENT_KIND[0])
+    return sum(map(len, events)) > limit_bytes
 
 
 def _get(read: lmdb.Transaction, key: bytes, db: Any) -> bytes | None:

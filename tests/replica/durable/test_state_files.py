@@ -16,6 +16,7 @@ import pytest
 from dwcp_replica.durable import DiskFailure, state_files
 from dwcp_replica.durable.lmdb_records import DIGEST_AT_ONCE_MAX, LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.store.layout import event_key
 from support.durable.states import killed, written
 
 
@@ -67,6 +68,23 @@ def test_a_commit_waits_until_the_one_before_is_synced(tmp_path: Path) -> None:
     assert (records.write(10), records.write(20)) == (10, None)
     directory.sync()
     assert records.write(20) == 20
+    directory.close()
+
+
+def test_history_that_would_take_the_room_of_the_log_waits_for_its_compaction(
+    tmp_path: Path,
+) -> None:
+    directory = StateDirectory.open(tmp_path / "state")
+    records, event = directory.records, event_key(2, 0)
+    records.history_bytes_max = 100_000
+    records.update({event: bytes(200_000), b"k": bytes(200_000)})
+    records.seal(10)
+    assert records.write(10) is None
+    assert records.failure is not None
+    assert records.used_bytes < 100_000
+    records.remove(event)
+    records.seal(20)
+    assert (records.write(20), records.failure) == (20, None)
     directory.close()
 
 

@@ -82,6 +82,23 @@ class Shares:
         has_room = room_bytes + unused_bytes >= self.log_bytes + self.reserve_bytes
         return not has_room or room_bytes < self.log_bytes * 3 // 4
 
+    def growth_bytes(self, room_bytes: int) -> int:
+        """How much the history of one commit may add to the state's file.
+
+        The file shrinks only by a copy, which needs room too. If it took the log's room, no delete
+        could end the shortage. Ordinary commits are smaller than the reserve, and always allowed.
+        """
+        needed_bytes = self.log_bytes * 3 // 4 + self.reserve_bytes // 4
+        return max(room_bytes - needed_bytes, self.reserve_bytes)
+
+    def fits_copy(self, live_bytes: int, free_bytes: int, *, is_low: bool) -> bool:
+        """True if there is room to defragment, and for the log meanwhile.
+
+        A small copy takes little time, and may be the only way out of a shortage.
+        """
+        margin_bytes = min(self.spare_bytes, live_bytes) if is_low else self.spare_bytes
+        return live_bytes + margin_bytes < free_bytes
+
 
 class DiskReport(Struct, frozen=True, array_like=True, tag="disk_report"):
     """What a member says about its disk. It replaces a report with a lower `sequence`.

@@ -148,6 +148,7 @@ class VolumeKeeper:
             _log.warning("disk-space-low" if is_low else "disk-space-sufficient", extra=extra)
         self.is_low = is_low
         records.view_bytes_max = 0 if is_low else shares.view_bytes
+        records.history_bytes_max = self._unused_bytes + shares.growth_bytes(room_bytes)
         self._compactor.set_limits(shares, is_low=is_low)
         if record.trust == "Crash":  # nobody lies, so there is nothing to prove
             self._compactor.archive.first_epoch = sys.maxsize
@@ -215,7 +216,7 @@ class VolumeKeeper:
         """True if this member should defragment now. `requested` counts the users' requests."""
         records, shares, now_s = self._state.records, self._shares, time.monotonic()
         live_bytes = records.used_bytes - self._unused_bytes
-        fits = live_bytes + shares.spare_bytes < self._space.free_bytes
+        fits = shares.fits_copy(live_bytes, self._space.free_bytes, is_low=self.is_low)
         if self._defragmented < requested:
             # The pages are free only once the compactions before the request are on disk.
             if self._awaited[0] != requested:

@@ -425,4 +425,6 @@ class KeyStore:
             head.raise_alarm(request.alarm)
             return AlarmResponse((request.alarm,))
         head.clear_alarm(request.alarm)
-        return AlarmResponse((request.alarm,) if request.alarm in active else ())
+        # Only the members' reports end an alarm that low disks have raised.
+        is_cleared = request.alarm in active and request.alarm not in head.alarms
+        return AlarmResponse((request.alarm,) if is_cleared else ())

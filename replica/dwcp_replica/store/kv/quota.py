@@ -79,8 +79,9 @@ class Quota:
 
     @property
     def history_bytes_max(self) -> int:
-        """The history that the store keeps at most."""
-        return max(self.quota_bytes - self.data_bytes, self.quota_bytes // 16) * 3 // 4
+        """The history that the store keeps at most. Low disks leave as little as a full store."""
+        left_bytes = 0 if self.head.disks_low else self.quota_bytes - self.data_bytes
+        return max(left_bytes, self.quota_bytes // 16) * 3 // 4
 
     @property
     def free_bytes(self) -> int:

@@ -166,7 +166,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
         assert "database space exceeded" in result.message
         assert not any(one.engine.disk_full for one in members(cluster))
         assert (await run(cluster, client, wire.RangeRequest(b"k0"))) != wire.RangeResponse()
-        await delete_all(cluster, client)
+        await run(cluster, client, wire.DeleteRangeRequest(b"k", b"l"))  # compacts by itself
 
         def have_room() -> bool:
             reports = members(cluster)[0].store.key_store.disks.state.reports

@@ -17,6 +17,7 @@ from dwcp.wire.members.volume import (
     documents_file_bytes,
     largest_quota_bytes,
 )
+from dwcp.wire.records import Parameters
 from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
 from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
 from support.store.member_log import MemberLog, unsigned_envelope
@@ -48,7 +49,7 @@ def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed
         assert log.client(wire.PutRequest(b"k", b"v")) == wire.PutResponse()
         report(log, member, is_low=True)
         report(log, member, is_low=True)
-    log.client(wire.AlarmRequest("DEACTIVATE", "NOSPACE"))
+    assert log.client(wire.AlarmRequest("DEACTIVATE", "NOSPACE")) == wire.AlarmResponse(())
     assert status(log).alarms == ("NOSPACE",)
     for write in (wire.PutRequest(b"k", b"w"), wire.TxnRequest(success=(wire.PutRequest(b"k"),))):
         refused = log.client(write)
@@ -58,6 +59,29 @@ def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed
     assert log.client(wire.CompactionRequest(log.store.revision)) == wire.CompactionResponse()
     report(log, 0)
     assert log.client(wire.PutRequest(b"k", b"v")) == wire.PutResponse()
+
+
+def test_low_disks_compact_the_history_but_a_liar_cannot() -> None:
+    log = MemberLog()
+    parameters = Parameters(quota_bytes=8 * MIB)
+    log.store.enter(msgspec.structs.replace(log.genesis, parameters=parameters))
+    quota = log.store.key_store.quota
+    for _ in range(20):
+        assert log.client(wire.PutRequest(b"k", bytes(50_000))) == wire.PutResponse()
+    report(log, 3, is_low=True)
+    assert not log.store.has_garbage
+    report(log, 0, is_low=True)
+    assert log.store.has_garbage
+    for _ in range(20):
+        log.entry()
+    assert not log.store.has_garbage
+    assert 0 < quota.history_bytes <= quota.quota_bytes * 3 // 64
+
+
+def test_a_shortage_can_end_after_the_largest_commit_or_with_a_small_copy() -> None:
+    shares, room_bytes = Shares.of(128 * MIB, 64 * MIB), 27 * MIB
+    assert not shares.is_low(room_bytes - shares.growth_bytes(room_bytes), 40 * MIB, was_low=True)
+    assert shares.fits_copy(MIB // 16, shares.spare_bytes, is_low=True)
 
 
 def test_a_leader_cannot_order_an_old_report_again() -> None:
