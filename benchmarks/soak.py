@@ -2,7 +2,7 @@
 
     sudo .venv/bin/python benchmarks/soak.py --write docs/reference
 
-Four members run as processes, each on an ext4 volume of 1 GiB. Clients overwrite small and large
+Four members run as processes, each on a tmpfs of 1 GiB. Clients overwrite small and large
 values, watch them, hold leases and edit documents, while one epoch follows the other. Everything
 advances in step with the log, so both halves of the run do the same work. Root is needed for the
 volumes. `--scale 0.1` does a tenth of the work.
@@ -38,6 +38,7 @@ from dwcp_operator.local import control, ports
 from dwcp_operator.local.layout import Layout, open_layout, prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_runtime.event_loop import EventLoop
 from dwcp_sim.command import commit
 from dwcp_sim.page import rewritten
 
@@ -46,11 +47,11 @@ MANIFEST: Final = (
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: soak}\nspec: {}"
 )
 GOALS: Final = {"entries": 200_000, "bytes": 5 * 10**9, "epochs": 1_000}
-VALUE_BYTES: Final = (10_000, 100_000, 500_000)
+VALUE_BYTES: Final = (100_000, 500_000, 1_000_000)
 KEYS: Final = 100
-ENTRIES_PER_EDIT: Final = 40
+ENTRIES_PER_EDIT: Final = 80
 """For each of the two authors."""
-ENTRIES_PER_WATCHED: Final = 20
+ENTRIES_PER_WATCHED: Final = 50
 ENTRIES_PER_LEASE: Final = 200
 PLANNED: Final = frozenset({"epoch", "protocol", "handover", "resigned"})
 """The reasons for a change of leader that are no failure."""
@@ -92,8 +93,8 @@ class Soak:
             async with asyncio.TaskGroup() as background:
                 watching = background.create_task(self._watch())
                 await asyncio.gather(
-                    self._write_small(client),
-                    self._write_small(client),
+                    self._write_small(),
+                    self._write_small(),
                     self._write_at_gateway(http),
                     self._write_large(client),
                     self._end_epochs(),
@@ -127,12 +128,16 @@ class Soak:
         self.done["writes"] += 1
         return True
 
-    async def _write_small(self, client: Client) -> None:
-        while self.progress < 1:
-            if self.done["entries"] / self.goals["entries"] > self.progress + 0.01:
-                await asyncio.sleep(0.05)
-            else:
-                await self._write(client.put(f"small/{random.randrange(KEYS)}", os.urandom(100)))
+    async def _write_small(self) -> None:
+        """Each writer has its own client, because one client would put both writes in one entry."""
+        async with self._client() as client:
+            while self.progress < 1:
+                if self.done["entries"] / self.goals["entries"] > self.progress + 0.01:
+                    await asyncio.sleep(0.05)
+                else:
+                    await self._write(
+                        client.put(f"small/{random.randrange(KEYS)}", os.urandom(100))
+                    )
 
     async def _write_at_gateway(self, http: aiohttp.ClientSession) -> None:
         async for _ in self._paced("gateway", self.goals["entries"] // ENTRIES_PER_WATCHED):
@@ -186,7 +191,7 @@ class Soak:
                             edit.delete("body", 500, length - 500)
                     await self._write(doc.safe())
                     self.done[author] += 1
-                    if self.done[author] % 500 == 0:
+                    if self.done[author] % 250 == 0:
                         break
 
     async def _check_documents(self) -> None:
@@ -252,16 +257,14 @@ def _progress_line(soak: Soak) -> str:
 
 
 @contextmanager
-def volume(folder: Path, image: Path) -> Iterator[None]:
+def volume(folder: Path) -> Iterator[None]:
     """Mount a new file system of 1 GiB."""
     folder.mkdir(parents=True)
-    subprocess.run(["mkfs.ext4", "-q", image, "1G"], check=True, stdout=subprocess.DEVNULL)
-    subprocess.run(["mount", "-o", "loop", image, folder], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1g,mode=700", "none", folder], check=True)
     try:
         yield
     finally:
         subprocess.run(["umount", folder], check=True)
-        image.unlink()
 
 
 @contextmanager
@@ -270,7 +273,7 @@ def cluster(root: Path, gateway_port: int) -> Iterator[Layout]:
     layout, lock = prepare(root / "cluster", load_manifest(MANIFEST))
     with ExitStack() as stack:
         for member in open_layout(layout.root)[1].members:
-            stack.enter_context(volume(layout.volume(member.name), root / f"{member.name}.img"))
+            stack.enter_context(volume(layout.volume(member.name)))
         supervisor = control.start_detached(
             layout, lock, allow_strategies=False, gateway_port=gateway_port
         )
@@ -358,7 +361,8 @@ def main() -> None:
     print(f"Files: {root}", flush=True)
     with cluster(root, port) as layout:
         soak, began_s = Soak(layout, port, options.scale), time.monotonic()
-        asyncio.run(soak.run())
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
+            runner.run(soak.run())
     parts = {part: lines_of(soak.samples, part.lower()) for part in ("Disk", "Memory")}
     text, problems = report(soak, parts, (time.monotonic() - began_s) / 60)
     print(text)
