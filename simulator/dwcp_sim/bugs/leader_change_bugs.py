@@ -287,7 +287,7 @@ BUGS: Final[tuple[tuple[str, Any, SearchSpace, int], ...]] = (
         Exploration("two-terms"),
         1,
     ),
-    ("terms-compared-across-epochs", terms_compared_across_epochs, TWO_TERMS, 60),
+    ("terms-compared-across-epochs", terms_compared_across_epochs, TWO_TERMS, 200),
     ("commits-of-two-terms-mixed", commits_of_two_terms_mixed, FOUR, 60),
     ("committed-only-checkpoints", committed_only_checkpoints, CHECKPOINTS, 60),
     ("raft-certificate-before-log", certificate_before_log, Exploration("raft-committed"), 1),
