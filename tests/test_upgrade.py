@@ -24,7 +24,7 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "8908a3fc211da95e81a18f78108b13f5a05222ee"
+PREVIOUS = "77e0f158c0ae9da3fb3043cb331ab9b7a2e4ae3f"
 OLDER_FORMAT = "1b4943cb434a35f757be028d0d7899c4f16548d8"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
