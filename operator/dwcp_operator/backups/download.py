@@ -69,7 +69,7 @@ async def download_documents(
     """Save the documents of every member that answers, by its key. Raises NotTakenError.
 
     A quorum is not enough: an edit may be confirmed by f liars and one slow member. So the last f
-    members get some more time, but cannot make the backup wait for ever.
+    members get extra time, up to a limit.
     """
     began_s, count = time.monotonic(), len(record.members)
     files: dict[bytes, Path] = {}

@@ -25,7 +25,7 @@ REVOKED: Final = "revoked"
 OUTLET_FRAMES_MAX: Final = 4096
 OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
 TIME_NOTICE_MS: Final = 60_000
-"""How often clients are told the agreed time. Far less than `SessionLimits.open_tolerance_ms`."""
+"""How often clients get the agreed time. It must be well below `open_tolerance_ms` of sessions."""
 
 _encoder = msgspec.msgpack.Encoder()
 
