@@ -14,7 +14,7 @@ import asyncio
 import base64
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -33,6 +33,7 @@ from dwcp.wire.backup import (
 from dwcp.wire.chain import Entry
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.records import SignedGenesis
 from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.consensus.outline import Outline
@@ -60,9 +61,7 @@ class BackupHandler:
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        admin = (records[-1] if records else genesis).record.admin
-        shown = request.headers.get(PERMIT_HEADER, "")
-        if (problem := self._permit_problem(shown, admin)) is not None:
+        if (problem := _permit_problem(request, genesis, records)) is not None:
             return self._problems.json(403, "permit", problem)
         trust(request)
         after = request.query.get("after")
@@ -96,9 +95,7 @@ class BackupHandler:
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        admin = (records[-1] if records else genesis).record.admin
-        shown = request.headers.get(PERMIT_HEADER, "")
-        if (problem := self._permit_problem(shown, admin)) is not None:
+        if (problem := _permit_problem(request, genesis, records)) is not None:
             return self._problems.json(403, "permit", problem)
         trust(request)
         try:
@@ -135,25 +132,28 @@ class BackupHandler:
         await response.write_eof()
         return response
 
-    def _permit_problem(self, text: str, admin: bytes) -> str | None:
-        """Why a permit is invalid; None if it is valid. `admin` is the current admin key."""
-        genesis = self._host.genesis()
-        assert genesis is not None, "the caller has checked it"
-        how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
-        try:
-            permit = _decode(base64.b64decode(text[:_PERMIT_CHARACTERS_MAX], validate=True))
-        except (ValueError, msgspec.DecodeError):
-            return f"there is no permit that can be read: {how}"
-        # A backup contains every key, whatever the clients' roles allow, so only the admin may
-        # grant it. The genesis hash keeps a permit for another cluster from working here.
-        signed = permit.signing_bytes(genesis.record.hash())
-        if not Ed25519Verifier.check(admin, signed, permit.sig):
-            return f"the permit is not signed by this cluster's admin: {how}"
-        left_ms = permit.expires_ms - int(time.time() * 1000)
-        # A permit can be replayed by anyone who has seen it, so it must expire soon.
-        if not 0 < left_ms <= PERMIT_MS_MAX:
-            return f"the permit is over, or longer than an hour, or a clock is wrong: {how}"
-        return None
+
+def _permit_problem(
+    request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
+) -> str | None:
+    """Why a request's permit is invalid; None if the current admin key has signed it."""
+    admin = (records[-1] if records else genesis).record.admin
+    text = request.headers.get(PERMIT_HEADER, "")
+    how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
+    try:
+        permit = _decode(base64.b64decode(text[:_PERMIT_CHARACTERS_MAX], validate=True))
+    except (ValueError, msgspec.DecodeError):
+        return f"there is no permit that can be read: {how}"
+    # A backup contains every key, whatever the clients' roles allow, so only the admin may
+    # grant it. The genesis hash keeps a permit for another cluster from working here.
+    signed = permit.signing_bytes(genesis.record.hash())
+    if not Ed25519Verifier.check(admin, signed, permit.sig):
+        return f"the permit is not signed by this cluster's admin: {how}"
+    left_ms = permit.expires_ms - int(time.time() * 1000)
+    # A permit can be replayed by anyone who has seen it, so it must expire soon.
+    if not 0 < left_ms <= PERMIT_MS_MAX:
+        return f"the permit is over, or longer than an hour, or a clock is wrong: {how}"
+    return None
 
 
 async def _send(request: web.Request, parts: Iterator[BackupPart]) -> web.StreamResponse:
