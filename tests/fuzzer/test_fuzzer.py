@@ -106,8 +106,9 @@ def test_the_allowed_differences_are_those_on_the_page() -> None:
     assert not [quote for quote in differences.QUOTES if quote not in text]
     calls = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
     unknown = [one for one in calls if not any(quote in one for quote in differences.QUOTES)]
-    about_timing = [one for one in unknown if "It returns when a quorum is done" in one]
-    assert unknown == ["[below](#users-and-roles)", *about_timing[:1]]
+    users, defragment = unknown  # the latter differs only in when it answers
+    assert users == "[below](#users-and-roles)"
+    assert defragment.endswith("It returns when a quorum is done")
 
 
 @pytest.mark.programs
