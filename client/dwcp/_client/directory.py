@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -13,18 +12,15 @@ from msgspec import Struct
 from dwcp import errors
 from dwcp._net.tls import ReloadingAuthority, Trust, pinned
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import read_records
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, is_complete
+from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis, is_complete
 
 CLIENT_KEY_FILE: Final = "client.key"
 GENESIS_FILE: Final = "genesis.msgpack"
 AUTHORITY_FILE: Final = "ca.crt"
 DOCUMENTS_FILE: Final = "documents.db"
 EPOCHS_FILE: Final = "epochs.msgpack"
-
-_decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class ClientFiles(Struct, frozen=True):
@@ -45,7 +41,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
     try:
         data = (directory / GENESIS_FILE).read_bytes()
         key = Ed25519Signer.load(directory / key_file)
-        genesis = _decode_genesis(data)
+        genesis = decode_genesis(data)
         authority = _authority(directory / AUTHORITY_FILE)
         records = stored_records(directory)
     except (FileNotFoundError, NotADirectoryError):

@@ -41,7 +41,7 @@ from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import SignedGenesis
+from dwcp.wire.records import OLDER_FORMAT, SignedGenesis
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature
 
 FORMAT: Final = 2
@@ -165,6 +165,8 @@ BackupPart = (
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)
+_OLDER_HEADS: Final = [_encoder.encode(("backup-head", older))[1:] for older in range(FORMAT)]
+"""How the heads of older formats begin, after the byte that counts their fields."""
 
 
 class BackupDamagedError(Exception):
@@ -212,6 +214,8 @@ def _decoded(body: bytes) -> BackupPart:
     try:
         return _decode(body)
     except (msgspec.DecodeError, RecursionError) as error:
+        if any(body[1:].startswith(head) for head in _OLDER_HEADS):
+            raise BackupDamagedError(OLDER_FORMAT) from None
         raise BackupDamagedError(f"a part of the backup cannot be decoded: {error}") from None
 
 

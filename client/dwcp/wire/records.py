@@ -6,11 +6,14 @@ never changes (epochs.md, Bootstrapping).
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -267,6 +270,33 @@ def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
     the state.
     """
     return digest("start", cluster_id, bytes((state_format,)))
+
+
+class OlderFormatError(msgspec.DecodeError):
+    """The bytes are the genesis of an older state format, whose fields differ."""
+
+
+_decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
+_decode_fields: Callable[[bytes], list[msgspec.Raw]] = decoder_of(list[msgspec.Raw])
+
+
+def decode_genesis(data: bytes) -> SignedGenesis:
+    """Decode a stored genesis, unverified. Raises OlderFormatError, msgspec.DecodeError."""
+    try:
+        return _decode_genesis(data)
+    except msgspec.DecodeError:
+        if _has_older_format(data):
+            raise OlderFormatError(OLDER_FORMAT) from None
+        raise
+
+
+def _has_older_format(data: bytes) -> bool:
+    """In every format, the record comes first, and begins with the cluster id."""
+    with suppress(msgspec.DecodeError, IndexError):
+        record = bytes(_decode_fields(data)[0])
+        cluster_id = bytes(_decode_fields(record)[0])[-CLUSTER_ID_BYTES:]
+        return any(start_hash(cluster_id, number) in record for number in range(STATE_FORMAT))
+    return False
 
 
 def _format_problem(genesis: EpochRecord) -> str | None:

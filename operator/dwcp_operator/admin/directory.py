@@ -12,9 +12,8 @@ from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE, stored_records, tr
 from dwcp._net.tls import Trust
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis
+from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError
 
 Warn = Callable[[str], None]
@@ -24,7 +23,7 @@ Warn = Callable[[str], None]
 def load_genesis(data_dir: Path) -> SignedGenesis:
     """Load the genesis, and verify its signatures. Raises AdminError."""
     try:
-        signed: SignedGenesis = decoder_of(SignedGenesis)((data_dir / GENESIS_FILE).read_bytes())
+        signed: SignedGenesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
     except OSError:
         raise NoClusterError(f"no cluster in {data_dir}: name its directory with --data") from None
     except msgspec.DecodeError as error:

@@ -6,7 +6,7 @@ again when asked. Clients can read the genesis once every member has signed it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +14,6 @@ import msgspec
 
 from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
     OLDER_FORMAT,
@@ -22,9 +21,11 @@ from dwcp.wire.records import (
     EpochRecord,
     Identity,
     Member,
+    OlderFormatError,
     Origin,
     SignedGenesis,
     check_genesis,
+    decode_genesis,
     genesis_signing_bytes,
     is_complete,
     start_hash,
@@ -38,8 +39,6 @@ from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import MembershipStatus
 
 TOKEN_BYTES: Final = 32
-
-_decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 
 
 class Genesis:
@@ -208,7 +207,9 @@ class Genesis:
 
     def _checked(self, data: bytes, place: str) -> SignedGenesis:
         try:
-            signed = _decode(data)
+            signed = decode_genesis(data)
+        except OlderFormatError as error:
+            raise StoreError(f"{place}: {error}") from None
         except msgspec.DecodeError as error:
             raise StoreError(f"{place} is damaged ({error}): restore it") from None
         problem = check_genesis(signed, Ed25519Verifier())

@@ -26,7 +26,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file, signer_name
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.peer import Evidence
-from dwcp.wire.records import Member, SignedGenesis, scope_of
+from dwcp.wire.records import Member, SignedGenesis, decode_genesis, scope_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
 
@@ -36,7 +36,6 @@ FORMAT: Final = "dwcp-evidence-1"
 Proof = dict[str, Any]
 """A verified proof, as `dwcp evidence -o json` prints it."""
 
-_decode_genesis = decoder_of(SignedGenesis)
 _decode_proof = decoder_of(Evidence)
 
 
@@ -50,7 +49,7 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
     Raises BadCluster, EvidenceError.
     """
     try:
-        signed: SignedGenesis = _decode_genesis(genesis_file.read_bytes())
+        signed: SignedGenesis = decode_genesis(genesis_file.read_bytes())
     except FileNotFoundError:
         raise BadCluster(
             f"no genesis at {genesis_file}: name the cluster's directory with --data"

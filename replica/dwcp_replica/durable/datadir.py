@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -28,8 +27,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.records import SignedGenesis
+from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis
 from dwcp_replica.durable import certificate, rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
@@ -383,14 +381,13 @@ def _load_keys(path: Path) -> tuple[Ed25519Signer, bytes]:
         raise LostIdentity(f"a key file in {path} is damaged ({error}): {_REPLACE}") from error
 
 
-_decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
-
-
 def _load_genesis(path: Path) -> SignedGenesis | None:
     try:
-        return _decode_genesis(path.read_bytes())
+        return decode_genesis(path.read_bytes())
     except FileNotFoundError:
         return None
+    except OlderFormatError as error:
+        raise ForeignDirectory(f"{path}: {error}") from error
     except msgspec.DecodeError as error:
         raise ForeignDirectory(f"{path} is damaged ({error}): {_REPLACE}") from error
 
