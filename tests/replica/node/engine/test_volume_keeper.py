@@ -176,6 +176,11 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
         await alarms_are()
         # other files that take all space at once
         first, second = (place.data for place in cluster.places[1:3])
+        # With space left to give back, a member would end the next shortage by itself.
+        await run(cluster, client, wire.DefragmentRequest())
+        await until(
+            lambda: max(map(space.used_bytes, (first, second))) < 3 * MIB, what="the space is back"
+        )
         await until(
             lambda: (first / "spare").exists() and (second / "spare").exists(), what="spares"
         )
