@@ -1,8 +1,8 @@
 """The sync mark: a file beside the log that says how many of its records have been synced.
 
 A log that was cut short looks like one whose last write never ended, or like a whole one. The mark
-tells them apart. It is written after each sync, and is not synced itself until the log is closed.
-So it can be too low after a power failure, but it is never too high.
+tells them apart. It is written after each sync, and is synced itself only when the log is opened or
+closed. So it can be too low after a power failure, but it is never too high.
 """
 
 from __future__ import annotations
@@ -42,11 +42,16 @@ class SyncMark:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, PRIVATE)
             os.pwrite(self._fd, _encoded(ordinal), 0)
 
-    def close(self) -> None:
-        """Sync and close the file."""
+    def flush(self) -> None:
+        """Sync the file."""
         if self._fd is not None:
             with suppress(OSError):
                 os.fsync(self._fd)
+
+    def close(self) -> None:
+        """Sync and close the file."""
+        self.flush()
+        if self._fd is not None:
             os.close(self._fd)
             self._fd = None
 

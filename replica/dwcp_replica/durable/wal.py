@@ -279,6 +279,7 @@ class Wal:
         # messages that depend on them, so they must become durable first.
         self._unsynced = True
         self.sync()
+        self._mark.flush()  # after damage it is lower now, and the old value must not come back
         os.lseek(self._tail.fd, self._tail.end, os.SEEK_SET)
         sync_directory(self._directory)
 

@@ -118,6 +118,28 @@ def test_losing_a_synced_record_is_never_harmless(
     assert read(copy) == (records(3), None)
 
 
+def test_a_healed_log_is_not_condemned_again_after_a_power_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(tmp_path / "log", records(4))
+    path, mark = segment(tmp_path / "log"), tmp_path / "log" / SYNC_MARK
+    os.truncate(path, path.stat().st_size - 1)
+    on_disk, real = [mark.read_bytes()], os.fsync
+
+    def fsync(fd: int) -> None:
+        real(fd)
+        if os.path.samestat(os.fstat(fd), mark.stat()):
+            on_disk.append(mark.read_bytes())
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    wal, _, _ = open_wal(tmp_path / "log")
+    wal.clear_damage()
+    copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
+    (copy / SYNC_MARK).write_bytes(on_disk[-1])
+    wal.close()
+    assert read(copy) == (records(3), None)
+
+
 def test_a_damaged_sync_mark_is_ignored(tmp_path: Path) -> None:
     write(tmp_path, records(4))
     flip(tmp_path / SYNC_MARK, 0)
