@@ -39,7 +39,7 @@ from dwcp_operator.local.processes import (
 )
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree
 from dwcp_operator.local.supervisor import Supervisor
-from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
 from dwcp_runtime.files import PUBLIC, replace_file
@@ -334,6 +334,11 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
         raise StartFailedError(
             "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
             f"`dwcp restart --data {layout.root}`"
+        )
+    if open_layout(layout.root)[2].paused:
+        raise StartFailedError(
+            "the change is saved, but the cluster is paused: remove the annotation "
+            f"{PAUSED_ANNOTATION} from the manifest, and apply it"
         )
     began = report_at = time.monotonic()
     deadline, last_step = began + timeout_s, ""

@@ -27,12 +27,19 @@ from dwcp_operator.local.errors import (
 )
 from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, ClusterSpec, DWCPCluster
+from dwcp_operator.resource.cluster import (
+    API_VERSION,
+    KIND,
+    PAUSED_ANNOTATION,
+    BackupSource,
+    ClusterSpec,
+    DWCPCluster,
+)
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
 APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
-"""In the stored manifest: the spec of the file that was applied last, as JSON."""
+"""In the stored manifest: the spec and `annotations` of the file that was applied last, as JSON."""
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
@@ -304,6 +311,9 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
         path, origin = check_backup(source, wanted.spec)
         replace_file(layout.backup, str(path).encode())
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
+    else:  # an interrupted start with another manifest may have left them
+        layout.backup.unlink(missing_ok=True)
+        layout.origin.unlink(missing_ok=True)
     chosen = ports.choose(2 * len(names))
     pairs = zip(names, chosen[: len(names)], chosen[len(names) :], strict=True)
     cluster = ClusterFile(
@@ -313,10 +323,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
         members=tuple(MemberPorts(*pair) for pair in pairs),
     )
-    annotations = {
-        APPLIED_ANNOTATION: json.dumps(wanted.spec.manifest()),
-        **wanted.metadata.annotations,
-    }
+    annotations = {APPLIED_ANNOTATION: _as_applied(wanted), **wanted.metadata.annotations}
     _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
     # The cluster file comes last: with it, everything that `open_layout` reads is there.
     created = write_once(layout.cluster_file, _indented(cluster))
@@ -343,10 +350,7 @@ def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: No
 
 
 def preview(layout: Layout, wanted: DWCPCluster) -> Update:
-    """What `apply` would do. Annotations that the manifest does not name stay.
-
-    Raises RefusedChangeError.
-    """
+    """What `apply` would do. Raises RefusedChangeError."""
     before = open_layout(layout.root)[2]
     if wanted == before:  # the stored manifest itself, and not the user's file
         return Update(before, [], [])
@@ -355,7 +359,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
         wanted.spec.manifest(),
         before.metadata.annotations,
     )
-    applied = json.loads(old[APPLIED_ANNOTATION]) if APPLIED_ANNOTATION in old else current
+    applied: merge.Tree = json.loads(old.get(APPLIED_ANNOTATION, "null")) or current
     try:
         spec = ClusterSpec.model_validate(merge.merged(applied, current, asked))
     except ValidationError as error:
@@ -363,14 +367,44 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
             f"the manifest does not fit what commands have changed ({error.errors()[0]['msg']}): "
             f"compare it with {layout.manifest}"
         ) from None
+    _refuse_lifted_limits(before.spec, wanted.spec, spec)
     named = _without_applied(wanted)
-    cluster = _with(wanted, spec, {**old, **named, APPLIED_ANNOTATION: json.dumps(asked)})
+    new = _merged_annotations(applied.get("annotations", {}), old, named)
+    cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
     _check_change(layout, before, cluster)
     changes = merge.describe_changes(current, spec.manifest())
     changes += [
-        f"annotation {key}: {value}" for key, value in named.items() if old.get(key) != value
+        f"annotation {key}: {new.get(key, 'absent')}"
+        for key in old | new
+        if old.get(key) != new.get(key)
     ]
-    return Update(cluster, changes, merge.differing_fields(asked, spec.manifest()))
+    kept = merge.differing_fields(asked, spec.manifest())
+    kept += [f"annotation {key}" for key, value in named.items() if new.get(key) != value]
+    return Update(cluster, changes, kept)
+
+
+def _as_applied(wanted: DWCPCluster) -> str:
+    return json.dumps({**wanted.spec.manifest(), "annotations": _without_applied(wanted)})
+
+
+def _merged_annotations(
+    applied: dict[str, str], current: dict[str, str], named: dict[str, str]
+) -> dict[str, str]:
+    """Apply the file's edits. Only a pause is ever removed: for others, any change is an order."""
+    merged = current | {key: value for key, value in named.items() if applied.get(key) != value}
+    if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
+        merged.pop(PAUSED_ANNOTATION, None)
+    return merged
+
+
+def _refuse_lifted_limits(before: ClusterSpec, file: ClusterSpec, after: ClusterSpec) -> None:
+    """Without spec.access, only the members know a client's limits. With it, they are replaced."""
+    unnamed = [name for name in after.clients if name not in file.clients]
+    if before.access is None and after.access is not None and unnamed:
+        raise RefusedChangeError(
+            f"the new spec.access would give all rights to {', '.join(unnamed)}, which a command "
+            "has added: name each in spec.clients, and write its limits into spec.access"
+        )
 
 
 def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:

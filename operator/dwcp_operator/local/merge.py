@@ -50,14 +50,23 @@ def describe_changes(before: Tree, after: Tree) -> list[str]:
     revoked = [name for name in before["clients"] if name not in after["clients"]]
     lines = [f"client {name} is added" for name in added]
     lines += [f"client {name} is revoked, and its key is deleted" for name in revoked]
-    for path, old, new in _differences("spec", _keyed(before), _keyed(after)):
-        if path.startswith("spec.access."):
-            name = path.removeprefix("spec.access.")
-            if name not in revoked:
-                lines.append(f"rights of {name}: {_rights(old)} -> {_rights(new)}")
-        elif not path.startswith("spec.clients."):
+    lines += _changed_rights(_keyed(before), _keyed(after))
+    for path, old, new in _differences("spec", before, after):
+        if path not in ("spec.clients", "spec.access"):
             lines.append(f"{path}: {_shown(old)} -> {_shown(new)}")
     return lines
+
+
+def _changed_rights(before: Tree, after: Tree) -> Iterator[str]:
+    if "access" not in after:
+        if "access" in before:
+            yield "spec.access is removed: all rights stay"
+        return
+    for name in after["clients"]:
+        if name not in before["clients"]:
+            yield f"rights of {name}: {_rights(after, name)}"
+        elif _rights(before, name) != _rights(after, name):
+            yield f"rights of {name}: {_rights(before, name)} -> {_rights(after, name)}"
 
 
 def differing_fields(one: Tree, other: Tree) -> list[str]:
@@ -74,8 +83,10 @@ def _differences(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]
         yield path, old, new
 
 
-def _rights(entry: list[Tree] | None) -> str:
-    if entry is None:
+def _rights(spec: Tree, name: str) -> str:
+    if "access" not in spec:
+        return "as set through the API"
+    if (entry := spec["access"].get(name)) is None:
         return "everything"
     return _shown({key: value for key, value in entry[0].items() if value and key != "client"})
 

@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 
 from dwcp.wire.records import STATE_FORMAT
+from dwcp_operator.local.control import follow
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
     NoSuchDirectoryError,
     NotADataDirectoryError,
     RefusedChangeError,
+    StartFailedError,
 )
 from dwcp_operator.local.layout import (
     Layout,
@@ -21,7 +23,8 @@ from dwcp_operator.local.layout import (
     replace_manifest,
 )
 from dwcp_operator.local.processes import member_command
-from dwcp_operator.resource.cluster import DWCPCluster
+from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, DWCPCluster
 from dwcp_operator.resource.manifest import load_manifest
 
 
@@ -177,6 +180,7 @@ def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -
     assert update.changes == [
         "client new is added",
         "client old is revoked, and its key is deleted",
+        "rights of new: everything",
         "spec.replicas: 4 -> 7",
     ]
     assert update.cluster.spec.clients == ("default", "new", "web")
@@ -188,3 +192,60 @@ def test_a_client_that_would_get_all_rights_is_announced(tmp_path: Path) -> None
     [line] = preview(Layout(tmp_path), manifest("{clients: [default, web], access: []}")).changes
     assert line.startswith("rights of web: ")
     assert line.endswith(" -> everything")
+
+
+def test_the_first_spec_access_announces_that_it_lifts_limits(tmp_path: Path) -> None:
+    make(tmp_path, manifest("{clients: [default, app]}"))
+    wanted = manifest(f"{{{WEB.replace('default, ', 'default, app, ')}}}")
+    assert preview(Layout(tmp_path), wanted).changes == [
+        "client web is added",
+        "rights of default: as set through the API -> everything",
+        "rights of app: as set through the API -> everything",
+        'rights of web: {"read": ["web/"]}',
+    ]
+
+
+def test_a_client_that_the_manifest_does_not_name_never_loses_its_limits(tmp_path: Path) -> None:
+    layout = changed_by_commands(tmp_path, "{access: []}", f"{{{WEB}}}")
+    assert preview(layout, manifest()).changes == ["spec.access is removed: all rights stay"]
+    apply(layout, manifest())
+    with pytest.raises(RefusedChangeError, match="all rights to web"):
+        apply(layout, manifest("{access: []}"))
+    apply(layout, manifest(f"{{{WEB}}}"))
+
+
+def annotated(cluster: DWCPCluster, annotations: dict[str, str]) -> DWCPCluster:
+    metadata = cluster.metadata.model_copy(update={"annotations": annotations})
+    return cluster.model_copy(update={"metadata": metadata})
+
+
+def test_an_unchanged_annotation_does_not_rotate_a_key_again(tmp_path: Path) -> None:
+    key = rotation_annotation("default")
+    file = annotated(manifest(), {key: "1"})
+    make(tmp_path, file)
+    layout, _, stored = open_layout(tmp_path)
+    replace_manifest(layout, annotated(stored, stored.metadata.annotations | {key: "command"}))
+    for same in (file, manifest()):
+        assert preview(layout, same).changes == []
+        assert preview(layout, same).cluster.metadata.annotations[key] == "command"
+    assert preview(layout, file).kept == [f"annotation {key}"]
+    assert preview(layout, annotated(file, {key: "2"})).changes == [f"annotation {key}: 2"]
+
+
+def test_a_pause_is_reported_and_ends_when_the_manifest_drops_it(tmp_path: Path) -> None:
+    make(tmp_path, manifest())
+    layout = Layout(tmp_path)
+    generation = apply(layout, annotated(manifest(), {PAUSED_ANNOTATION: "true"}))
+    with pytest.raises(StartFailedError, match="is paused"):
+        follow(layout, generation, 1.0, lambda _: None)
+    assert preview(layout, manifest()).changes == [f"annotation {PAUSED_ANNOTATION}: absent"]
+    apply(layout, manifest())
+    assert not open_layout(tmp_path)[2].paused
+
+
+def test_a_new_cluster_ignores_the_backup_of_an_interrupted_start(tmp_path: Path) -> None:
+    left = (Layout(tmp_path).backup, Layout(tmp_path).origin)
+    for path in left:
+        path.touch()
+    make(tmp_path, manifest())
+    assert not any(path.exists() for path in left)
