@@ -29,6 +29,7 @@ from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, lo
 from dwcp_operator.backups import download
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.volumes import Volumes
+from dwcp_operator.resource.cluster import APPLIED_ANNOTATION
 
 LOSS_LENGTH_MAX: Final = 1024
 _KEY_FILES: Final = ("admin.key", "client.key", "clients")
@@ -64,8 +65,11 @@ class Recovery:
             shutil.copy2(successor, self.new_dir / "admin.key")
         tree: dict[str, Any] = yaml.safe_load((self.data_dir / "manifest.yaml").read_text())
         # Our annotations are orders to the old cluster, such as to replace a member or a key.
+        # Without the last applied file, `dwcp up -f` would revoke the clients that commands added.
         annotations = tree["metadata"].get("annotations", {}).items()
-        tree["metadata"]["annotations"] = {k: v for k, v in annotations if "dwcp.dev/" not in k}
+        tree["metadata"]["annotations"] = {
+            k: v for k, v in annotations if "dwcp.dev/" not in k or k == APPLIED_ANNOTATION
+        }
         tree["spec"]["bootstrap"] = {
             "backup": {
                 "file": str(backup),

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final
+from typing import IO
 
 import msgspec
 import yaml
@@ -29,6 +29,7 @@ from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
     API_VERSION,
+    APPLIED_ANNOTATION,
     KIND,
     PAUSED_ANNOTATION,
     BackupSource,
@@ -37,9 +38,6 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
-
-APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
-"""In the stored manifest: the spec and `annotations` of the file that was applied last, as JSON."""
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):

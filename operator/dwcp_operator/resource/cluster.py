@@ -69,6 +69,8 @@ ROTATE_KEYS_ANNOTATION: Final = "dwcp.dev/rotate-keys"
 ROTATE_ADMIN_KEY_ANNOTATION: Final = "dwcp.dev/rotate-admin-key"
 REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
 HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
+APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
+"""Of a local cluster: the spec and `annotations` of the file that was applied last, as JSON."""
 PLURAL: Final = "dwcpclusters"
 SINGULAR: Final = "dwcpcluster"
 SHORT_NAMES: Final = ("dwcp",)

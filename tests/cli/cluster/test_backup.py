@@ -192,6 +192,7 @@ def test_the_data_survives_an_entry_that_never_ends(
         output = dwcp(*recover, "--lose-above", stuck - 1, "-o", "json")
         assert "any later writes are lost" in output
         metadata = yaml.safe_load((new / "manifest.yaml").read_text())["metadata"]
+        assert metadata["annotations"].pop("dwcp.dev/last-applied"), "the user's file is known"
         assert metadata["annotations"] == {"example.com/owner": "ann"}, "no order is repeated"
         assert contents(old / "members") == before
         dwcp("up", "--detach", "-f", new / "manifest.yaml", "--data", new)

@@ -249,3 +249,9 @@ def test_a_new_cluster_ignores_the_backup_of_an_interrupted_start(tmp_path: Path
         path.touch()
     make(tmp_path, manifest())
     assert not any(path.exists() for path in left)
+
+
+def test_a_recovered_cluster_keeps_the_clients_that_commands_added(tmp_path: Path) -> None:
+    old = changed_by_commands(tmp_path / "old", "{}", f"{{{WEB}}}")
+    make(tmp_path / "new", load_manifest(old.manifest))
+    assert preview(Layout(tmp_path / "new"), manifest()).changes == []
