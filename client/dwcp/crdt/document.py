@@ -263,7 +263,8 @@ class Document:
     def _read(self, operation: Operation) -> OperationBody:
         """Decode the body and check everything that doesn't depend on other operations."""
         # This comes first, so that a forged operation cannot make us decode a large body.
-        if not self.is_signed_here(operation):
+        message = operation_signing_bytes(self._rules.genesis, operation.body)
+        if not self._rules.verifier.verify(operation.author, message, operation.sig):
             raise Refused("signature", "the author's signature does not verify")
         try:
             body = decode_metered(operation.body)
@@ -521,11 +522,6 @@ class Document:
         scratch.build_image(whole.last, whole.operations)
         scratch.graph.restart()
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
-
-    def is_signed_here(self, operation: Operation) -> bool:
-        """True if the operation's signature is valid in this cluster."""
-        message = operation_signing_bytes(self._rules.genesis, operation.body)
-        return self._rules.verifier.verify(operation.author, message, operation.sig)
 
     def adopt(self, image: bytes | None, without: Container[Operation] = ()) -> None:
         """Use an agreed image, whose digest the caller has checked.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.crdt.document import Dump
 from dwcp.documents._sync.file import DocumentFile
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from support.client.documents import write
@@ -200,3 +202,12 @@ def test_an_operation_that_was_saved_before_its_predecessor_is_loaded(tmp_path: 
     file.append([("notes", second), ("notes", first)])
     assert file.load(rules()).store.find("notes").view() == notes.view()
     file.close()
+
+
+def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
+    with contextlib.closing(DocumentFile(tmp_path / "documents.db")) as file:
+        assert file.enter(b"old", ["notes", "plan"]) == set()
+        assert file.enter(b"restored", ["notes", "plan"]) == {"notes", "plan"}
+        file.replace(Dump("notes", None, (), (), ()))
+        assert file.enter(b"restored", ["notes", "plan", "later"]) == {"plan"}
+        assert file.enter(b"old", ["notes", "plan", "later"]) == {"notes", "later"}

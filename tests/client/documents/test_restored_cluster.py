@@ -10,11 +10,13 @@ import pytest
 
 from dwcp import Client
 from dwcp._client.directory import GENESIS_FILE
+from dwcp.crdt import Document
 from dwcp_operator.local.restore import origin_of
 from dwcp_operator.resource.cluster import BackupSource
 from support.backups.history import rows
-from support.client.documents import cluster, typed
+from support.client.documents import Cluster, cluster, typed
 from support.replica.backups import from_backup
+from support.replica.wait import until
 
 
 @pytest.mark.slow
@@ -44,6 +46,18 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         for key, path in zip(old.keys, (file, None), strict=True):
             async with Client.connect(new.genesis, key, document_file=path) as client:
                 notes, draft = client.doc("notes"), client.doc("draft")
+                if path is not None:
+                    with notes.edit() as edit:  # before the client has heard from the cluster
+                        edit.increment("count")
                 await asyncio.gather(notes.synced(), draft.synced())
                 await asyncio.gather(notes.safe(), draft.safe())
-                assert (notes.view(), draft.view()) == ({"body": "kept offline"}, {"body": "new"})
+                assert notes.view() == {"body": "kept offline", "count": 1}
+                heads = notes.heads
+                assert draft.view() == {"body": "new"}
+        # If members held that edit in two forms, a compaction would release the second one.
+        for service in Cluster(new, new.genesis.record, old.keys).documents().values():
+            stored = service.member.store.find("notes")
+            await until(lambda one=stored: one.heads == heads, what="the member has all edits")
+            copy = Document.restore(stored.dump(), stored._rules)
+            copy.collect([copy.graph.hashes[copy.graph.floor]])
+            assert copy.view() == {"body": "kept offline", "count": 1}

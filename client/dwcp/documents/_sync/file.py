@@ -7,6 +7,9 @@ out and counted, operations that depend on it wait, and anti-entropy fetches bot
 `waiting` is a client's outbox: operations that f+1 members have not confirmed yet. A lock file
 allows only one process at a time: with two copies of a document, one key would sign conflicting
 edits.
+
+`clusters` has the genesis with which a client last used the file, under the empty name, and that of
+each document which is still from another cluster.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ CREATE TABLE IF NOT EXISTS operations(
 CREATE INDEX IF NOT EXISTS operations_by_name ON operations(name);
 CREATE TABLE IF NOT EXISTS ages(name TEXT PRIMARY KEY, marks BLOB NOT NULL, crc INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS waiting(hash BLOB PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS clusters(name TEXT PRIMARY KEY, genesis BLOB NOT NULL);
 """
 
 
@@ -89,6 +93,20 @@ class DocumentFile:
                 damaged += self._load_one(store, rules, name, heads.get(name))
             hashes = self._db.execute("SELECT hash FROM waiting").fetchall()
         return Loaded(store, damaged, frozenset(row[0] for row in hashes))
+
+    def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
+        """Note that the file is now used with this cluster. Raises DocumentFileError.
+
+        Returns those of its documents, `names`, that are from another cluster until `replace`.
+        """
+        with self._transaction() as db:
+            last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()
+            if last != (genesis,):
+                rows = [] if last is None else [(name, *last) for name in names]
+                db.executemany("INSERT OR IGNORE INTO clusters VALUES (?, ?)", rows)
+                db.execute("INSERT OR REPLACE INTO clusters VALUES ('', ?)", (genesis,))
+            others = db.execute("SELECT name FROM clusters WHERE genesis != ?", (genesis,))
+            return {name for (name,) in others}
 
     def _load_one(
         self, store: Store, rules: Rules, name: str, head: tuple[bytes | None, bytes, int] | None
@@ -145,6 +163,7 @@ class DocumentFile:
         with self._transaction() as db:
             db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
             db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
+            db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in gone])
             db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
             row = (dump.name, dump.image, evicted, crc)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from dwcp import errors
-from dwcp.crdt import Document, Operation, Store
+from dwcp.crdt import Store
 from dwcp.documents._sync.fetch_image import ImageFetcher
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.wire.documents.frontiers import (
@@ -24,12 +24,17 @@ class Owner(Protocol):
         """The documents."""
         ...
 
+    @property
+    def foreign(self) -> set[str]:
+        """The documents that are still those from before a restore."""
+        ...
+
     def connected_members(self) -> list[int]:
         """The members that are connected."""
         ...
 
-    def adopt(self, name: str, image: bytes | None, foreign: set[Operation]) -> None:
-        """Replace a document's operations by an agreed image, and drop the `foreign` ones."""
+    def adopt(self, name: str, image: bytes | None) -> None:
+        """Replace a document's operations by an agreed image."""
         ...
 
 
@@ -55,15 +60,6 @@ class FrontierFollower:
             image = await self.fetcher.obtain(self.owner.connected_members(), document, frontier)
             if image is None:
                 return False
-        foreign = _foreign_operations(document)
-        if image is not document.image or foreign:
-            self.owner.adopt(name, image, foreign)
+        if image is not document.image or name in self.owner.foreign:
+            self.owner.adopt(name, image)
         return True
-
-
-def _foreign_operations(document: Document) -> set[Operation]:
-    """The operations from before a restore. Their signatures are not valid any more."""
-    first = next(document.operations(), None)
-    if first is None or document.is_signed_here(first):
-        return set()
-    return {one for one in document.operations() if not document.is_signed_here(one)}

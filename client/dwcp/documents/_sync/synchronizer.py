@@ -100,7 +100,14 @@ class Documents:
         self._waiting_for_log: Counter[str] = Counter()
         self._sending: set[asyncio.Task[None]] = set()
         self._ticks = 0
-        if loaded is not None:
+        self.foreign: set[str] = set()
+        """The documents that are still those from before a restore.
+
+        They are not synced until `adopt`. It signs their edits again, and an edit that members got
+        in both forms could count twice.
+        """
+        if self._file is not None and loaded is not None:
+            self.foreign = self._file.enter(rules.genesis, (one.name for one in self.store))
             self._restore(loaded.waiting)
 
     # --- for the client ------------------------------------------------------------------------
@@ -219,6 +226,8 @@ class Documents:
         for operation in operations:
             self.outbox(name).add(operation)
         self._changed(name)
+        if name in self.foreign:
+            return
         protocol = self._hooks.checker.records.current.protocol
         if protocol == "raft" and self.log_route.is_open(self.now_ms()):
             task = asyncio.create_task(self._send_by_log(name, operations))
@@ -232,12 +241,13 @@ class Documents:
         connections = self._hooks.checker.counted(self._connections)
         return [member for member, connection in connections.items() if connection.up]
 
-    def adopt(self, name: str, image: bytes | None, foreign: set[Operation]) -> None:
+    def adopt(self, name: str, image: bytes | None) -> None:
         """Replace a document's operations by an agreed image. Later ones stay as they are.
 
-        `foreign` operations are from before a restore. Those that are not confirmed are repeated.
+        A `foreign` document loses all operations. Those that are not confirmed are repeated.
         """
         document, outbox = self.store.document(name), self.outbox(name)
+        foreign = set(document.operations() if name in self.foreign else ())
         document.adopt(image, foreign)
         doubtful = outbox.doubtful
         gone = outbox.compacted(document.graph.coverage)
@@ -260,6 +270,11 @@ class Documents:
         self._unsaved = [item for item in self._unsaved if item[0] != name]
         if self._file is not None:
             self._file.replace(document.parts(), gone, [one.hash() for one in repeated])
+        if name in self.foreign:
+            self.foreign.remove(name)
+            for member, connection in self._connections.items():
+                if connection.up:
+                    self._begin_sync(member, name)
         self._changed(name)
         self._gossip(name)
 
@@ -346,8 +361,9 @@ class Documents:
         return self._request_receipts(name)
 
     def _gossip(self, name: str) -> None:
-        self.exchanges.announce(name, self._connections)
-        self._request_receipts(name)
+        if name not in self.foreign:
+            self.exchanges.announce(name, self._connections)
+            self._request_receipts(name)
 
     def _request_receipts(self, name: str) -> None:
         hashes = [operation.hash() for operation in self.outbox(name).unsafe()]
@@ -374,8 +390,9 @@ class Documents:
             connection.send(frame)
 
     def _begin_sync(self, member: int, name: str) -> None:
-        self._connections[member].send(encode_gossip(Open(name)))
-        self.exchanges.begin(member, name, self.now_ms())
+        if name not in self.foreign:
+            self._connections[member].send(encode_gossip(Open(name)))
+            self.exchanges.begin(member, name, self.now_ms())
 
     def _on_message(self, member: int, message: ReplicaGossip) -> None:
         match message:
@@ -395,7 +412,7 @@ class Documents:
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
         # Otherwise a member could fill this client with documents that it never opened.
-        if name not in self._open:
+        if name not in self._open or name in self.foreign:
             self.denied["unasked"] += 1
             return
         size_bytes = sum(len(o.body) for o in message.operations)
