@@ -16,8 +16,11 @@ from dwcp.wire.records import EpochRecord, Member
 
 OUTSIDERS: Final = 1024
 """In an epoch's messages, a replica that isn't a member has its place plus this number."""
-PLACES_MAX: Final = 1024
-"""An order of the admin may never take effect. It adds new replicas only up to this number."""
+ORDERED_MAX: Final = 1024
+"""An order of the admin may never take effect. Those of one epoch add at most this many replicas.
+
+The count starts again in each epoch, so the orders of a thief block nobody after a new admin key.
+"""
 
 
 class Directory:
@@ -31,12 +34,9 @@ class Directory:
         self.enter(genesis)
 
     def enter(self, record: EpochRecord) -> None:
-        """Convert for this record from now on.
-
-        Its members always get a place, even above PLACES_MAX: a rotation of keys makes all of them
-        new.
-        """
+        """Convert for this record from now on. Its members always get a place."""
         self._add(record.members, 2**31)
+        self._places_max = len(self.members) + ORDERED_MAX
         self._record = record
         self._places = [self._numbers[member.identity] for member in record.members]
         self._positions = {place: position for position, place in enumerate(self._places)}
@@ -44,7 +44,7 @@ class Directory:
 
     def know(self, members: Iterable[Member]) -> None:
         """Add replicas that are not known yet, and update the addresses of the others."""
-        self._add(members, PLACES_MAX)
+        self._add(members, self._places_max)
 
     def _add(self, members: Iterable[Member], places_max: int) -> None:
         for member in members:

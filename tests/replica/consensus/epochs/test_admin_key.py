@@ -14,6 +14,7 @@ from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Protocol, scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order
+from dwcp_replica.consensus.epochs.directory import ORDERED_MAX
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_sim.world.crypto import HashSigner
@@ -66,6 +67,29 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     chain = chain_of(talk)
     assert (chain.current.epoch, chain.current.admin_epoch) == (2, 1)
     assert chain.anchor_fault(sign_anchor(talk.genesis, chain.current, NEW)) is None
+
+
+def test_members_can_join_after_a_thiefs_order_has_named_a_thousand() -> None:
+    talk = started()
+    chain, members = chain_of(talk), talk.genesis.members
+    strangers = tuple(
+        replace(members[0], name=f"stranger-{n}", identity=digest("stranger", b"%d" % n))
+        for n in range(ORDERED_MAX)
+    )
+    talk.named |= {one.identity: talk.n + 100 + n for n, one in enumerate(strangers)}
+    unsigned = AdminSwitch(0, "pbft", strangers, bytes(64))
+    sig = talk.admin.sign(unsigned.signing_bytes(scope_of(talk.genesis, talk.genesis)))
+    new = talk.member(talk.join())
+
+    def is_admitted(admin: HashSigner) -> bool:
+        talk._act(0, Order(order(chain_of(talk), (*members[:3], new), admin), learn=True))
+        return new in talk.replicas[0].peers
+
+    talk._act(0, Order(replace(unsigned, sig=sig), learn=True))
+    assert not is_admitted(talk.admin)
+    talk._act(1, Order(admin_key_order(chain, talk.admin, NEW)))
+    talk.wait(1500)
+    assert is_admitted(NEW)
 
 
 def test_a_new_admin_key_must_be_unused_and_signed_by_both_keys() -> None:

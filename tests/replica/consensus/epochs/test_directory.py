@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.epochs.directory import PLACES_MAX, Directory
+from dwcp_replica.consensus.epochs.directory import ORDERED_MAX, Directory
 from support.consensus.conversation import Conversation
 
 
@@ -13,7 +13,7 @@ def test_members_keep_their_positions_through_many_key_rotations() -> None:
     """Each rotation gives all members new keys, and all replicas enter the epoch together."""
     genesis = Conversation().genesis
     directory = Directory(genesis)
-    for epoch in range(1, PLACES_MAX):
+    for epoch in range(1, ORDERED_MAX):
         members = tuple(
             msgspec.structs.replace(member, identity=digest("key", b"%d %d" % (epoch, number)))
             for number, member in enumerate(genesis.members)
@@ -21,4 +21,7 @@ def test_members_keep_their_positions_through_many_key_rotations() -> None:
         directory.enter(msgspec.structs.replace(genesis, epoch=epoch, members=members))
         places = directory.places()
         assert [directory.position_of(place) for place in places] == [0, 1, 2, 3]
-    assert len(directory.members) == 4 * PLACES_MAX
+    assert len(directory.members) == 4 * ORDERED_MAX
+    new = msgspec.structs.replace(members[0], identity=bytes(32))
+    directory.know([new])
+    assert directory.members[-1] == new
