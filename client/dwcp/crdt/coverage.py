@@ -52,6 +52,11 @@ def session_of(dot: bytes) -> bytes:
     return dot[:_SESSION_END]
 
 
+def author_of(dot: bytes) -> bytes:
+    """The author of a dot or of a session."""
+    return dot[:_AUTHOR_END]
+
+
 def stamp_of(dot: bytes) -> int:
     """The stamp of a dot."""
     return int.from_bytes(dot[_SESSION_END:], "big")
@@ -70,7 +75,7 @@ class Coverage(Struct, frozen=True, array_like=True):
     def last_stamp(self, dot: bytes) -> int:
         """The highest stamp that is covered in this dot's session, or -1."""
         listed = self.sessions.get(session_of(dot))
-        return self.floors.get(dot[:_AUTHOR_END], -1) if listed is None else listed[1]
+        return self.floors.get(author_of(dot), -1) if listed is None else listed[1]
 
     def covers(self, dot: bytes) -> bool:
         """True if the operation must not be applied on top of the image."""
@@ -83,19 +88,19 @@ class Coverage(Struct, frozen=True, array_like=True):
 
     def group(self, dot: bytes) -> bytes:
         """The dot's session, or its author if the session is no longer listed."""
-        return session_of(dot) if session_of(dot) in self.sessions else dot[:_AUTHOR_END]
+        return session_of(dot) if session_of(dot) in self.sessions else author_of(dot)
 
     def extended(self, dots: Iterable[bytes]) -> Coverage:
         """The coverage with these operations, too."""
         sessions, floors = dict(self.sessions), dict(self.floors)
         for dot in dots:
             if not self.covers(dot):
-                new = floors.get(dot[:_AUTHOR_END], -1), 0
+                new = floors.get(author_of(dot), -1), 0
                 floor, last = sessions.get(session_of(dot), new)
                 sessions[session_of(dot)] = floor, max(last, stamp_of(dot))
         by_author: dict[bytes, list[tuple[int, bytes]]] = {}
         for session, (_, last) in sessions.items():
-            by_author.setdefault(session[:_AUTHOR_END], []).append((last, session))
+            by_author.setdefault(author_of(session), []).append((last, session))
         for author, listed in by_author.items():
             for last, session in sorted(listed)[:-SESSIONS_MAX]:
                 floors[author] = max(last, floors.get(author, 0))

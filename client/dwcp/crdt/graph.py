@@ -20,10 +20,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from dwcp.crdt.coverage import Coverage, dot_in, make_dot, session_of, stamp_of
+from dwcp.crdt.coverage import Coverage, author_of, dot_in, make_dot, session_of, stamp_of
+from dwcp.wire.documents.operations import STAMP_MAX
 from dwcp.wire.signing import Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
+_FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
+"""No clock gives a higher stamp. One invented stamp must not use up those of all later sessions."""
 
 FORGOTTEN: Final = -1
 """Stands for the number of an operation that the image covers, but has no row for."""
@@ -92,6 +95,7 @@ class Graph:
         self._chains: list[dict[int, int]] = []
         self._latest: list[int] = []
         self._newest_in: dict[bytes, int] = {}  # by session
+        self._highest_stamps: dict[bytes, int] = {}  # by author
         self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
 
     def __len__(self) -> int:
@@ -130,10 +134,18 @@ class Graph:
         return self._newest_in.get(session_of(dot))
 
     def last_stamp(self, dot: bytes) -> int:
-        """The highest stamp that is taken in this dot's session, or -1."""
+        """The stamp that the next one of this dot's session must exceed, or -1.
+
+        The author's other sessions count, too. Images forget the sessions with the lowest stamps,
+        and a clock that is behind must not make a new edit look that old.
+        """
         newest = self.newest_in_session(dot)
         stamp = -1 if newest is None else stamp_of(self.dots[newest])
-        return max(stamp, self.coverage.last_stamp(dot))
+        others = min(self._highest_stamps.get(author_of(dot), -1), _FOLLOWED_STAMP_MAX)
+        return max(stamp, others, self.coverage.last_stamp(dot))
+
+    def _note_stamp(self, author: bytes, stamp: int) -> None:
+        self._highest_stamps[author] = max(stamp, self._highest_stamps.get(author, -1))
 
     def head_hashes(self) -> list[bytes]:
         """The hashes of the heads, sorted."""
@@ -156,6 +168,7 @@ class Graph:
         number = len(self.hashes)
         self.hashes.append(name)
         self.dots.append(links.dot)
+        self._note_stamp(author_of(links.dot), stamp_of(links.dot))
         before = self.newest_in_session(links.dot)
         if before is None or self.dots[before] < links.dot:
             self._newest_in[session_of(links.dot)] = number
@@ -278,6 +291,8 @@ class Graph:
             counter, lamport = table.counter[number], table.lamport[number]
             dot = dot_in(table.sessions[table.session[number]], table.stamp[number])
             graph.add(name, (), Links(author, counter, lamport, table.epoch[number], dot))
+        for session, (_, last) in table.coverage.sessions.items():
+            graph._note_stamp(author_of(session), last)
         graph.coverage, graph.image_lamport = table.coverage, table.lamport_max
         graph.compactions, graph.is_minimal = table.compactions, table.is_minimal
         graph.floor = len(graph)

@@ -392,3 +392,29 @@ def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) 
     assert sizes[-1] == sizes[10]
     assert outbox.compacted(Coverage()) == []
     assert (len(outbox.compacted(member.graph.coverage)), outbox.doubtful) == (40, 36)
+
+
+@pytest.mark.parametrize("now_ms", [0, 1003])
+def test_a_wrong_clock_does_not_lose_a_confirmed_edit(
+    monkeypatch: pytest.MonkeyPatch, now_ms: int
+) -> None:
+    """The edit reaches the member just after the frontier was chosen. Its clock is behind."""
+    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 4)
+    member = document()
+
+    def counted(session: int, now_ms: int) -> Operation:
+        copy = started(session, now_ms)
+        copy.adopt(member.image)
+        with copy.edit(signers(8)[0], 0) as edit:
+            edit.increment("runs")
+        assert edit.operation is not None
+        return edit.operation
+
+    for session in range(1, 7):
+        member.receive(counted(session, 1000 + session))
+        member.collect(member.heads)
+    member.receive(counted(7, 1007))
+    frontier = member.heads
+    assert member.receive(counted(8, now_ms)).outcome == "applied"
+    member.collect(frontier)
+    assert member.view() == {"runs": 8}
