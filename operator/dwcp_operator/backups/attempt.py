@@ -39,7 +39,7 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
-"""Half of a backup Pod's time limit, so that a slow chain leaves time for a full backup."""
+"""Half of a backup Pod's shortest time limit, so that a slow chain leaves time for a full one."""
 
 
 @dataclass(frozen=True, slots=True)

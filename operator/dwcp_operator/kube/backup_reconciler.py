@@ -238,11 +238,14 @@ def _since_ms(status: BackupStatus) -> int | None:
 def _stuck(pod: Object) -> str | None:
     """The error for a Pod that has missed its deadline, or else None."""
     created_at = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-    if (datetime.now(UTC) - created_at).total_seconds() < build.DEADLINE_S or has_ended(pod):
+    is_running = pod.get("status", {}).get("phase") == "Running"
+    deadline_s = pod["spec"].get("activeDeadlineSeconds", 0) if is_running else 0
+    deadline_s = max(deadline_s, build.DEADLINE_S)
+    if (datetime.now(UTC) - created_at).total_seconds() < deadline_s or has_ended(pod):
         return None
     conditions: list[Any] = pod.get("status", {}).get("conditions") or []
     why = [c["message"] for c in conditions if c["status"] == "False" and c.get("message")]
-    return f"its Pod has not ended after {build.DEADLINE_S} s: {'; '.join(why)}"
+    return f"its Pod has not ended after {deadline_s} s: {'; '.join(why)}"
 
 
 def _outcome(pod: Object) -> dict[str, Any]:

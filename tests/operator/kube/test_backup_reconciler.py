@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -179,6 +180,24 @@ async def test_a_backup_pod_that_never_starts_fails_the_attempt() -> None:
         await work.round()
         assert "claim not found" in status(server)["conditions"][0]["message"]
         assert not server.names("pods")
+
+
+async def test_the_time_for_a_backup_grows_with_the_quota() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"storage": {"size": "32Gi"}}
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        await work.round()
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]
+        assert pod["spec"]["activeDeadlineSeconds"] == 600 + 4096
+        pod["status"] = {"phase": "Running"}
+        for minutes, left in ((70, {name}), (80, set())):
+            began = datetime.now(UTC) - timedelta(minutes=minutes)
+            pod["metadata"]["creationTimestamp"] = began.isoformat()
+            await work.round()
+            assert server.names("pods") == left
 
 
 async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:

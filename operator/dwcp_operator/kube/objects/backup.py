@@ -22,6 +22,9 @@ from dwcp_operator.resource.cluster import API_VERSION
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
 DEADLINE_S: Final = 600
+"""The time for a Pod to start, and to back up an empty cluster."""
+_BYTES_PER_S: Final = 2 * 1024**2
+"""The slowest rate at which data may be downloaded, verified and stored."""
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
@@ -101,7 +104,8 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
     ]
     body = _pod(attempt.metadata(), arguments, volumes, mounts, settings)
     _add_store(body, spec, read_only=False)
-    body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": DEADLINE_S}
+    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
+    body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     if spec.from_volume is not None:
         _add_member_volume(body, subject, spec.from_volume)
     return body
