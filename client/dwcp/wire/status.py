@@ -150,6 +150,7 @@ class StoreView(Struct, frozen=True, rename="camel"):
     - `size_bytes`: data and history
     - `data_bytes`: the size without the history, which no compaction can reduce
     - `full`: the alarm NOSPACE is raised, so puts fail
+    - `corrupt`: the alarm CORRUPT is raised, so reads and writes fail
     """
 
     size_bytes: Count
@@ -157,6 +158,7 @@ class StoreView(Struct, frozen=True, rename="camel"):
     quota_bytes: Annotated[int, Meta(ge=1, le=2**62)]
     full: bool
     compact_revision: Count
+    corrupt: bool = False
 
 
 def agreed_store(reported: Iterable[StoreView | None], needed: int) -> StoreView | None:
@@ -214,8 +216,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     modes: ModesView | None = None
     protocol: Protocol = "pbft"
     forced: Protocol | None = None
-    epoch: int | None = None
-    view: int | None = None
+    epoch: Count | None = None
+    view: Count | None = None
     active: bool = False
     primary: str | None = None
     leader_changes: dict[LeaderChangeReason, int] = {}
@@ -228,8 +230,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     documents_behind: bool = False
     last_index: int = 0
     prepared_index: int = 0
-    final_index: int = 0
-    applied_index: int = 0
+    final_index: Count = 0
+    applied_index: Count = 0
     checkpoint_seq: int = 0
     stable_checkpoint: int = 0
     stable_state: str | None = None

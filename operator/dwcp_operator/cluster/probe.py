@@ -212,7 +212,13 @@ class Probe:
             # TLS is not verified: a signature, proof or MAC authenticates each answer, and the
             # certificate of a waiting member is not known yet. See Identity for the one exception.
             async with self._http.request(
-                method, self._url + path, data=data, headers=headers, timeout=TIMEOUT, ssl=False
+                method,
+                self._url + path,
+                data=data,
+                headers=headers,
+                timeout=TIMEOUT,
+                ssl=False,
+                allow_redirects=False,  # a liar must not make us call other addresses
             ) as response:
                 body = await read_body(response, BODY_BYTES_MAX)
                 return Answer(response.status, response.headers, body)

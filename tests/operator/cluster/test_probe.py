@@ -116,6 +116,10 @@ async def test_a_signed_status_is_read() -> None:
     assert verified.evidence[0].member == "demo-2"
 
 
+async def redirect(_: web.Request) -> web.Response:
+    return web.Response(status=307, headers={"Location": "http://127.0.0.1:1"})
+
+
 def encoded(**changes: object) -> bytes:
     return json.dumps({**STATUS, **changes}).encode()
 
@@ -128,6 +132,10 @@ def encoded(**changes: object) -> bytes:
         (status_handler(encoded(name="demo-2", id=2)), "signed the status of demo-2"),
         (status_handler(encoded(id=0)), "signed the status of"),
         (status_handler(encoded(view="three")), "is malformed"),
+        (status_handler(encoded(view=2**63)), "is malformed"),  # no API server would store it
+        (status_handler(encoded(appliedIndex=2**63)), "is malformed"),
+        (status_handler(encoded(appliedIndex=-(2**63))), "is malformed"),
+        (redirect, "with 307"),
         (status_handler(b"[]"), "is malformed"),
         (status_handler(b"x" * 2_000_000), "longer than"),
     ],
