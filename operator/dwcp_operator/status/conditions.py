@@ -152,6 +152,8 @@ def summary(seen: Situation) -> str:
         return f"No quorum: {len(seen.good)} of {seen.n} members vote"
     if (request := seen.observed.request) != RequestResult():
         return "Starting" if request is None else "Requests fail"
+    if _is_corrupt(seen):
+        return "Requests fail"
     if _is_full(seen):
         return "Full"
     if seen.agreed.faulty:
@@ -199,7 +201,14 @@ def _is_full(seen: Situation) -> bool:
     return seen.agreed.store is not None and seen.agreed.store.full
 
 
+def _is_corrupt(seen: Situation) -> bool:
+    return seen.agreed.store is not None and seen.agreed.store.corrupt
+
+
 def _accepts_writes(seen: Situation, votes: str) -> Verdict:
+    if _is_corrupt(seen):  # the operator's own request is still answered
+        advice = "find out who raised it, then run `etcdctl alarm disarm`"
+        return "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
     if (request := seen.observed.request) is None:
         return "False", Reason.CHECKING, f"{votes}, and a first request is under way"
     if request.problem is not None:

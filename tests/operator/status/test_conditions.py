@@ -113,6 +113,14 @@ def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> Non
         assert verdicts(observed(*reports))["StoreFull"] == verdict
 
 
+def test_the_alarm_corrupt_counts_if_more_than_f_members_report_it() -> None:
+    alarmed = report(store=StoreView(2, 1, 100, full=False, compact_revision=0, corrupt=True))
+    assert verdicts(observed(alarmed, report(), report(), report()))["Available"][0] == "True"
+    seen = observed(alarmed, alarmed, report(), report())
+    assert verdicts(seen)["Available"] == ("False", "RequestsFail")
+    assert summary(situation(DESIRED, seen, ())) == "Requests fail"
+
+
 def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
     names = NAMES[:3]
     seen = observed(report(), report(), None, None)

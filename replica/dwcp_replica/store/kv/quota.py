@@ -138,6 +138,7 @@ class Quota:
             quota_bytes=self.quota_bytes,
             full="NOSPACE" in self.alarms,
             compact_revision=max(0, self.head.compacted),
+            corrupt="CORRUPT" in self.alarms,
         )
 
     def _data_bytes_max(self, *, is_full: bool) -> int:
