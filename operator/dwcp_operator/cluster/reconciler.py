@@ -91,7 +91,9 @@ class Reconciler:
         self._agreed = AgreedSettings(
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
         )
-        self._check = RequestCheck(self._executor.clients.connect_administrator, check_s)
+        self._check = RequestCheck(
+            lambda: platform.state.cluster.spec.clients, self._executor.clients.connect, check_s
+        )
         self._certificates: dict[tuple[str, ...], Validity] = {}
         self._read_at = 0.0
         self._stale = True
@@ -242,8 +244,8 @@ class Reconciler:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         try:
             seen = await self._observe_and_plan(target)
-            self._check_requests(seen)
-            await self._check.wait()
+            if seen.begun and len(seen.good) >= quorum(seen.n):
+                await self._check.run(self._platform.state.cluster.spec.request_timeout_ms)
             observed = replace(seen.observed, request=self._check.result)
             return self._status(replace(seen, observed=observed), target)
         finally:

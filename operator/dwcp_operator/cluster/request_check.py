@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from dwcp import errors
@@ -24,17 +24,20 @@ NEW_KEY_S_MAX: Final = 15.0
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
-ABOUT_THE_CLIENT: Final = frozenset(
-    {Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.RESOURCE_EXHAUSTED}
-)
-"""Refusals that concern only this client, such as too many sessions."""
+ATTEMPTS_MAX: Final = 24
+"""How often a request is sent before the check connects again. A client cannot close its session
+while a request is unanswered, and the members keep it for an hour. With a new client for each
+attempt, a long outage would use up the sessions that users of the same key need."""
 
 
 class RequestCheck:
     """Checks one cluster in the background, every `every_s` seconds. Call `close` at the end."""
 
-    def __init__(self, connect: Callable[[], Client], every_s: float) -> None:
-        """`connect` returns a new client, or raises BadCluster."""
+    def __init__(
+        self, names: Callable[[], Iterable[str]], connect: Callable[[str], Client], every_s: float
+    ) -> None:
+        """`names` lists the clients. `connect` creates one of them, or raises BadCluster."""
+        self._names = names
         self._connect = connect
         self._every_s = every_s
         self._task: asyncio.Task[None] | None = None
@@ -52,35 +55,43 @@ class RequestCheck:
             task.result()  # a bug must not look like a passed check
         pause_s = min(self._pause_s, RETRY_S_MIN) if is_urgent else self._pause_s
         if time.monotonic() >= self._ended_s + pause_s:
-            timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * request_timeout_ms)
-            self._task = asyncio.create_task(self._check(timeout_ms))
-
-    async def wait(self) -> None:
-        """Wait for the running check."""
-        if self._task is not None:
-            await asyncio.wait((self._task,))
+            self._task = asyncio.create_task(self.run(request_timeout_ms, ATTEMPTS_MAX))
 
     async def close(self) -> None:
         """Cancel the running check, and forget the result. The next check is due at once."""
         if self._task is not None:
             self._task.cancel()
-        await self.wait()
+            await asyncio.wait((self._task,))
         self._task, self.result, self._pause_s = None, None, 0.0
 
-    async def _check(self, timeout_ms: int) -> None:
-        try:
-            async with self._connect() as client:
-                self._note(await _ask(client, timeout_ms))
-        except (errors.DWCPError, OSError) as error:
-            is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
-            if (
-                isinstance(error, errors.BadCluster)
-                and self.result == RequestResult()
-                and is_recent
-            ):
-                await asyncio.sleep(RETRY_S_MIN)
+    async def run(self, request_timeout_ms: int, attempts: int = 1) -> None:
+        """Check now, and set `result`. It fails if no client's request gets through."""
+        timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * request_timeout_ms)
+        failures: list[Exception] = []
+        # The users of one client's key, who may hold all its sessions, do not speak for the others.
+        for name in self._names():
+            try:
+                async with self._connect(name) as client:
+                    await self._ask(client, timeout_ms, attempts)
+                    return
+            except (errors.DWCPError, OSError) as error:
+                failures.append(error)
+        is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
+        if self.result == RequestResult() and is_recent and any(map(_is_about_key, failures)):
+            await asyncio.sleep(RETRY_S_MIN)
+        else:
+            self._note(RequestResult(problem=str(failures[0])))
+
+    async def _ask(self, client: Client, timeout_ms: int, attempts: int) -> None:
+        for _ in range(attempts):
+            try:
+                await client.store_status(timeout_ms=timeout_ms)
+            except (errors.TimedOut, errors.NotEnoughReplies):
+                problem = f"it got no answer within {timeout_ms / 1000:g} s"
+                self._note(RequestResult(problem=problem))
+            else:
+                self._note(RequestResult())
                 return
-            self._note(RequestResult(problem=str(error)))
 
     def _note(self, result: RequestResult) -> None:
         failed_before = self.result not in (None, RequestResult())
@@ -89,12 +100,8 @@ class RequestCheck:
         self.result, self._ended_s = result, time.monotonic()
 
 
-async def _ask(client: Client, timeout_ms: int) -> RequestResult:
-    try:
-        await client.store_status(timeout_ms=timeout_ms)
-    except errors.Refused as error:
-        # Otherwise one user of this client's key could make the whole cluster look unavailable.
-        return RequestResult(problem=None if error.code in ABOUT_THE_CLIENT else str(error))
-    except (errors.TimedOut, errors.NotEnoughReplies):
-        return RequestResult(problem=f"it got no answer within {timeout_ms / 1000:g} s")
-    return RequestResult()
+def _is_about_key(error: Exception) -> bool:
+    """True for the errors of a client whose key is replaced before or during its request."""
+    if isinstance(error, errors.Refused):
+        return error.code == Code.PERMISSION_DENIED
+    return isinstance(error, errors.BadCluster | errors.Indeterminate)
