@@ -30,6 +30,8 @@ PATIENCE_S: Final = 1.5
 """How long an observation waits for a member. A later answer counts in the next observation."""
 LATE_PATIENCE_S: Final = 0.05
 """The same for a member that was late last time, so that it does not slow down every round."""
+ANSWER_S_MAX: Final = 5.0
+"""A late answer counts only this long after the question. The member may have stopped since."""
 
 _Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 
@@ -59,6 +61,7 @@ class Observer:
         """The verified identities of members that waited when they were last seen."""
         self._silent: dict[str, float] = {}
         self._asking: dict[str, asyncio.Task[_Shown | str | None]] = {}
+        self._asked_s: dict[str, float] = {}
         self._late: set[str] = set()
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
@@ -121,7 +124,7 @@ class Observer:
         running = {member.name for member in members if member.running}
         self._late &= running
         known = {*self._members, *self._platform.state.joining}
-        for remembered in (self.identities, self._silent):
+        for remembered in (self.identities, self._silent, self._asked_s):
             for name in remembered.keys() - known:
                 del remembered[name]
         for name in self._asking.keys() - running:
@@ -217,7 +220,11 @@ class Observer:
         if not member.running:
             return member
         name = member.name
+        if name in self._asking and time.monotonic() - self._asked_s[name] > ANSWER_S_MAX:
+            self._asking.pop(name).cancel()
+            self._late.discard(name)  # rounds are far apart, so a late answer would never count
         if name not in self._asking:
+            self._asked_s[name] = time.monotonic()
             self._asking[name] = asyncio.create_task(self._answer(name))
         patience_s = LATE_PATIENCE_S if name in self._late else PATIENCE_S
         done, _ = await asyncio.wait((self._asking[name],), timeout=patience_s)
@@ -247,7 +254,8 @@ class Observer:
         url = f"{self._platform.contact(name).current_url}/readyz"
         try:
             # TLS is not verified: this is only displayed, and never used for decisions
-            async with self._http.get(url, timeout=TIMEOUT, ssl=False) as response:
+            request = self._http.get(url, timeout=TIMEOUT, ssl=False, allow_redirects=False)
+            async with request as response:
                 body = await read_body(response, REASON_BYTES_MAX)
             reason = _decode_not_ready(body).reason
         except (aiohttp.ClientError, OSError, TimeoutError):
