@@ -13,6 +13,7 @@ from typing import Any, Final
 import psutil
 
 from dwcp_operator.admin.errors import AdminError, NoClusterError
+from dwcp_operator.errors import StoreError, UnreadableError
 
 LOCAL_AGE_S_MAX: Final = 2.5
 """A supervisor touches its status after every round, and a round takes up to 2 s."""
@@ -40,7 +41,7 @@ def local_status(data_dir: Path) -> dict[str, Any]:
         raise NoClusterError(str(error)) from None
     try:
         return printable(layout, asyncio.run(observe(layout)))
-    except LocalError as error:
+    except (LocalError, StoreError, UnreadableError) as error:
         raise AdminError(str(error)) from None
 
 
@@ -105,7 +106,7 @@ def _unless_stale(
     last = max((m["lastSeen"] for m in members if m.get("lastSeen")), default=None)
     if (
         last is None
-        or time.time() - datetime.fromisoformat(last).timestamp() < KUBERNETES_AGE_S_MAX
+        or abs(time.time() - datetime.fromisoformat(last).timestamp()) < KUBERNETES_AGE_S_MAX
     ):
         return conditions
     message = f"the operator has not updated the status since {last}: check it, and your clock"

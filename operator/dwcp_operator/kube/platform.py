@@ -165,7 +165,7 @@ class KubePlatform:
         await self._show(raw, problem, reason)
 
     async def _show(self, raw: Object, trouble: str, reason: EventReason) -> None:
-        """Report the problem in Degraded, and leave the rest of the status unchanged."""
+        """Report the problem in Degraded. Available is unknown, since nobody asks the members."""
         status = dict(raw.get("status") or {})
         conditions = [c for c in status.get("conditions", []) if c["type"] != "Degraded"]
         old = [c for c in status.get("conditions", []) if c["type"] == "Degraded"]
@@ -181,6 +181,8 @@ class KubePlatform:
             last_transition_time=utc_now(),
         )
         shown = degraded.model_dump(mode="json", by_alias=True)
+        unknown = shown | {"type": "Available", "status": "Unknown"}
+        conditions = [unknown if c["type"] == "Available" else c for c in conditions]
         body = {**raw, "status": {**status, "conditions": [*conditions, shown]}}
         try:
             await self._writer.replace_status(body)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from dwcp_runtime.garbage_collection import collect_rarely
@@ -19,8 +20,9 @@ from dwcp_operator.local.supervisor import Supervisor
 
 
 def _log(line: str) -> None:
-    sys.stdout.write(f"{utc_now()} {line}\n")
-    sys.stdout.flush()
+    with suppress(OSError):  # the disk is full
+        sys.stdout.write(f"{utc_now()} {line}\n")
+        sys.stdout.flush()
 
 
 async def _supervise(layout: Layout, *, allow_strategies: bool, gateway_port: int | None) -> None:

@@ -6,10 +6,12 @@ the only one that writes cluster.json and status.json; commands change the manif
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -94,6 +96,7 @@ class LocalPlatform:
         self._members: tuple[str, ...] | None = None
         self._joining: tuple[str, ...] = ()
         self.status = read_status(layout)
+        self._is_file_current = False
         self._reported = ""
         self.gateway_variables: dict[str, str] = {}
         """The environment that the manifest asks for."""
@@ -137,8 +140,17 @@ class LocalPlatform:
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write status.json, with the other fields that `dwcp status` shows."""
         self.status = status
-        write_status(self._layout, self._file, status, self._processes.pids())
+        self._is_file_current = False
+        with suppress(OSError):  # a full disk is no reason to stop supervising
+            write_status(self._layout, self._file, status, self._processes.pids())
+            self._is_file_current = True
         return True
+
+    def confirm_status(self) -> None:
+        """Touch status.json if it is still true. `dwcp status` does not believe an old file."""
+        if self._is_file_current:
+            with suppress(OSError):
+                os.utime(self._layout.status)
 
     def note_ready(self) -> None:
         """Record which members are ready, and remove tokens that are no longer needed."""
@@ -155,6 +167,7 @@ class LocalPlatform:
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Log the problem once."""
         del reason
+        self._is_file_current = False  # the members are not observed meanwhile
         if problem != self._reported:
             self._emit(problem)
         self._reported = problem

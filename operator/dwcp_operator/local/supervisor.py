@@ -7,7 +7,6 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -96,8 +95,7 @@ class Supervisor:
                 if self._platform.has_changed():
                     reconciler.touch()
                 delay_s = await reconciler.round()
-                with suppress(OSError):  # shows `dwcp status` that the status is still current
-                    os.utime(self._layout.status)
+                self._platform.confirm_status()
                 self._platform.note_ready()
                 for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
                     rotate(log, size_max=LOG_BYTES_MAX)

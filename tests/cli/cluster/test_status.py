@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+import aiohttp
 import pytest
 
 from dwcp import Client
-from dwcp_operator.cluster import request_check
+from dwcp.wire.operations import AlarmRequest
+from dwcp_operator.cluster import observer, request_check
+from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.layout import Layout, read_supervisor
+from dwcp_operator.plan.observation import RequestResult
 from support.cli.local import Local
 
 pytestmark = pytest.mark.processes
@@ -48,25 +54,62 @@ def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -
 async def test_a_check_fails_if_its_request_does_not_get_through(
     shared: Local, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key_file = "client.key"
     check = RequestCheck(
-        lambda: Client.from_directory(shared.root, documents=False, key_file=key_file), every_s=0
+        lambda: ["app"], lambda _: Client.from_directory(shared.root, documents=False), every_s=0
     )
-
-    async def problem(request_timeout_ms: int = 10_000) -> str | None:
-        check.start_if_due(request_timeout_ms)
-        await check.wait()
-        assert check.result is not None
-        return check.result.problem
-
-    assert await problem() is None
-    key_file = "admin.key"  # not a client's key, like one that no epoch names yet
-    assert await problem() is None, "a change of the key is no outage"
-    key_file = "client.key"
+    await check.run(request_timeout_ms=10_000)
+    assert check.result == RequestResult()
     monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
     with frozen(*list(shared.pids().values())[:2]):
-        assert await problem(100) == "it got no answer within 0.3 s"
-    await check.close()
+        await check.run(request_timeout_ms=100)
+    assert check.result == RequestResult(problem="it got no answer within 0.3 s")
+
+
+@pytest.mark.slow
+async def test_a_cluster_with_the_alarm_corrupt_is_not_available(shared: Local) -> None:
+    wait_for_reason(shared, "RequestsSucceed")
+    async with Client.from_directory(shared.root, documents=False) as client:
+        await client.execute(AlarmRequest("ACTIVATE", "CORRUPT"))
+        try:
+            wait_for_reason(shared, "RequestsFail")
+            assert "alarm disarm" in shared.condition("Available")["message"]
+        finally:
+            await client.execute(AlarmRequest("DEACTIVATE", "CORRUPT"))
+    wait_for_reason(shared, "RequestsSucceed")
+
+
+@pytest.mark.slow
+async def test_an_old_answer_of_a_member_does_not_count(
+    shared: Local, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    platform = read_only_platform(Layout(shared.root))
+    await platform.read()
+    genesis = Genesis(platform)
+    genesis.refresh()
+    name, pid = next(iter(shared.pids().items()))
+    async with aiohttp.ClientSession() as http:
+        members = observer.Observer(platform, genesis, http)
+        monkeypatch.setattr(observer, "PATIENCE_S", 0.2)
+        with frozen(pid):
+            assert not (await members.observe()).member(name).ready
+        await asyncio.wait(members._asking.values())
+        monkeypatch.setattr(observer, "ANSWER_S_MAX", 0.1)
+        with frozen(pid):
+            assert not (await members.observe()).member(name).ready
+        await members.close()
+
+
+@pytest.mark.slow
+def test_the_status_is_not_believed_while_the_manifest_is_unreadable(shared: Local) -> None:
+    wait_for_reason(shared, "RequestsSucceed")
+    manifest = Layout(shared.root).manifest
+    text = manifest.read_text()
+    try:
+        manifest.write_text("{")
+        shared.wait("it fails", lambda: shared.dwcp("status").returncode != 0)
+    finally:
+        manifest.write_text(text)
+    wait_for_reason(shared, "RequestsSucceed")
 
 
 @pytest.mark.slow

@@ -264,6 +264,17 @@ async def test_an_invalid_resource_is_reported_and_left_alone() -> None:
         assert [w for w in server.writes[mark:] if w.endswith("/status")] == []
 
 
+async def test_availability_is_unknown_while_the_resource_is_unreadable() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        put_resource(server)
+        loop = reconciler(api, http)
+        await rounds(loop, 2)
+        server.objects["dwcpclusters", "shop", "demo"]["spec"]["replicas"] = 5
+        await rounds(loop, 1)
+        available = condition(server, "Available")
+        assert (available["status"], available["reason"]) == ("Unknown", "ResourceUnreadable")
+
+
 async def test_adopting_members_of_another_cluster_is_reported_as_degraded() -> None:
     """The CRD accepts a name that only has the same prefix: its rules have a cost limit."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.platform import FORMER_FILE, FORMER_KEPT, LocalPlatform
 from dwcp_operator.plan.observation import Volume
 from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
@@ -68,6 +70,26 @@ async def test_keys_are_created_once_and_only_their_owner_can_read_them(layout: 
     await platform.create_keys()
     assert [p.read_bytes() for p in paths] == before
     assert layout.client_key(0, "app").name == "client.key"
+
+
+async def test_a_status_that_could_not_be_written_is_not_confirmed(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full_disk(_source: object, _target: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    async def is_confirmed() -> bool:
+        await platform.write_status(ClusterStatus())
+        os.utime(layout.status, (0, 0))
+        platform.confirm_status()
+        return layout.status.stat().st_mtime > 0
+
+    platform = await platform_of(layout)
+    assert await is_confirmed()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", full_disk)
+        assert not await is_confirmed()
+    assert await is_confirmed()
 
 
 async def test_the_genesis_has_the_settings_of_the_manifest(layout: Layout) -> None:
