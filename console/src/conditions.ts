@@ -65,6 +65,17 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "The store is nearly full",
     next: "At 94% of the quota, the store refuses writes.",
   },
+  "Available False Checking": {
+    tone: "info",
+    title: "A quorum has just formed",
+    next: "Nothing to do. This usually takes a second.",
+  },
+  "Available False RequestsFail": {
+    tone: "bad",
+    title: "Requests fail",
+    next: "A quorum votes, so there is nothing to recover. See what the members report:",
+    command: "dwcp status",
+  },
   "Available False": {
     tone: "bad",
     title: "Writes have stopped",
