@@ -5,7 +5,8 @@
 This measures the operator alone, without replicas. etcd, the API server, the controllers and the
 scheduler are real, in a temporary sandbox. kwok pretends that the Pods run, and one process answers
 and signs for all members. The operator does its full work: it reads all objects, asks the members,
-verifies their signatures, plans, and writes the status.
+verifies their signatures, plans, and writes the status. Only the request that it sends to each
+cluster every 30 s is left out.
 """
 
 from __future__ import annotations
@@ -234,7 +235,7 @@ async def observe(
             namespace,
             name,
         )
-        return Reconciler(platform, http, metrics)
+        return scale.reconciler(platform, http, metrics)
 
     began, there = time.monotonic(), 0
     async with asyncio.TaskGroup() as tasks:

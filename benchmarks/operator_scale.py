@@ -5,7 +5,8 @@
 This runs the operator's real loops for the given number of four-member DWCPClusters. The API server
 is the tests' stand-in, in a separate process. One signer answers for all Pods, each on its own
 loopback address. There are no replicas and no Kubernetes, but every round reads, probes, verifies
-and plans as usual. The load on a real API server is not measured.
+and plans as usual. The load on a real API server is not measured, nor is the request that the
+operator sends to each cluster every 30 s.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.cluster.reconciler import CHECK_S, Reconciler
+from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.diagnostics.status import is_available
 from dwcp_operator.kube.api import CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLIENT_PORT
@@ -48,6 +51,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.process.dispatcher import Dispatcher
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.plan.observation import RequestResult
 from support.kube.apiserver import ApiServer, now
 
 API_PORT = 7419
@@ -202,6 +206,22 @@ async def be_world() -> None:
 # --- the operator -------------------------------------------------------------------------------
 
 
+class PassingCheck(RequestCheck):
+    """Sends no request, because the signer has no log that could answer it."""
+
+    async def run(self, request_timeout_ms: int, attempts: int = 1) -> None:
+        del request_timeout_ms, attempts
+        self._note(RequestResult())
+
+
+def reconciler(
+    platform: KubePlatform, http: aiohttp.ClientSession, metrics: OperatorMetrics
+) -> Reconciler:
+    loop = Reconciler(platform, http, metrics)
+    loop._check = PassingCheck(tuple, loop._executor.clients.connect, CHECK_S)
+    return loop
+
+
 def resource(number: int) -> dict[str, Any]:
     return {
         "apiVersion": "dwcp.dev/v1alpha1",
@@ -244,7 +264,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
                 namespace,
                 name,
             )
-            return Reconciler(platform, http, metrics)
+            return reconciler(platform, http, metrics)
 
         for number in range(clusters):
             await api.create(resource(number))
@@ -263,12 +283,13 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
 
 
 async def available(api: KubeApi) -> int:
-    """Clusters whose status reports that all members vote."""
+    """Clusters whose status reports that they are available, and that all members vote."""
     try:
         resources = await api.list(CLUSTER, None)
     except ApiError:
         return 0
-    return sum((c.get("status") or {}).get("ready") == "4/4" for c in resources)
+    statuses = [resource.get("status") or {} for resource in resources]
+    return sum(status.get("ready") == "4/4" and is_available(status) for status in statuses)
 
 
 async def steady(
