@@ -297,29 +297,29 @@ spec:
                     type: string
                     maxLength: 253
                     minLength: 1
-                  sites:
-                    description: Sites to which members are assigned round-robin. A cluster of four on
-                      four sites survives the loss of any site. If absent, members are spread over the
-                      zones of the nodes.
+                  zones:
+                    description: Zones to which members are assigned round-robin. A cluster of four on
+                      four zones survives the loss of any zone. If absent, members are spread by the nodes'
+                      zone label.
                     type: array
                     default: []
                     maxItems: 31
                     items:
-                      description: A location where members run, such as a data center, a zone or a group
-                        of nodes.
+                      description: A group of nodes that can fail together, such as a rack or an availability
+                        zone.
                       type: object
                       required:
                       - name
                       - nodeSelector
                       properties:
                         name:
-                          description: The site's name, as shown in the status.
+                          description: The zone's name, as shown in the status.
                           type: string
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                           maxLength: 63
                           minLength: 1
                         nodeSelector:
-                          description: Labels of the site's nodes.
+                          description: Labels of the zone's nodes.
                           type: object
                           additionalProperties:
                             type: string
@@ -1295,29 +1295,29 @@ spec:
                             type: string
                             maxLength: 253
                             minLength: 1
-                          sites:
-                            description: Sites to which members are assigned round-robin. A cluster of
-                              four on four sites survives the loss of any site. If absent, members are
-                              spread over the zones of the nodes.
+                          zones:
+                            description: Zones to which members are assigned round-robin. A cluster of
+                              four on four zones survives the loss of any zone. If absent, members are
+                              spread by the nodes' zone label.
                             type: array
                             default: []
                             maxItems: 31
                             items:
-                              description: A location where members run, such as a data center, a zone
-                                or a group of nodes.
+                              description: A group of nodes that can fail together, such as a rack or
+                                an availability zone.
                               type: object
                               required:
                               - name
                               - nodeSelector
                               properties:
                                 name:
-                                  description: The site's name, as shown in the status.
+                                  description: The zone's name, as shown in the status.
                                   type: string
                                   pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                                   maxLength: 63
                                   minLength: 1
                                 nodeSelector:
-                                  description: Labels of the site's nodes.
+                                  description: Labels of the zone's nodes.
                                   type: object
                                   additionalProperties:
                                     type: string
@@ -1660,7 +1660,8 @@ spec:
                       description: The node on which the member runs.
                       type: string
                     zone:
-                      description: The member's site, or the zone of its node if the Pod has that label.
+                      description: The member's assigned zone, or the zone of its node if the Pod has
+                        that label.
                       type: string
                     revision:
                       description: The revision of the member's Pod.

@@ -163,9 +163,9 @@ def _condition(resource: Mapping[str, Any], kind: str) -> Mapping[str, Any] | No
 
 
 def _zone(snapshot: Snapshot, name: str, pod: Mapping[str, Any] | None) -> str | None:
-    """The member's assigned site, or its node's zone if the Pod has that label."""
-    site = snapshot.subject.cluster.spec.placement.site(name)
-    if site is not None:
-        return site.name
+    """The member's assigned zone, or its node's zone if the Pod has that label."""
+    zone = snapshot.subject.cluster.spec.placement.zone(name)
+    if zone is not None:
+        return zone.name
     labels: Mapping[str, str] = (pod or {}).get("metadata", {}).get("labels", {})
     return labels.get(ZONE_LABEL)

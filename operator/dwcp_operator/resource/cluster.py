@@ -376,7 +376,7 @@ class MemberStatus(Model):
     node: str | None = None
     """The node on which the member runs."""
     zone: str | None = None
-    """The member's site, or the zone of its node if the Pod has that label."""
+    """The member's assigned zone, or the zone of its node if the Pod has that label."""
     revision: str | None = None
     """The revision of the member's Pod."""
 

@@ -50,7 +50,7 @@ _LIST_KEYS: Final = {
     "conditions": "type",
     "members": "name",
     "volumes": "member",
-    "sites": "name",
+    "zones": "name",
     "access": "client",
 }
 _DROPPED: Final = frozenset({"title", "additionalProperties", "examples"})

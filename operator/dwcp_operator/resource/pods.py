@@ -23,7 +23,7 @@ from dwcp_operator.resource.fields import (
     refuse,
 )
 
-SITES_MAX: Final = 31
+ZONES_MAX: Final = 31
 DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 
 
@@ -52,13 +52,13 @@ class Toleration(Model):
 NodeSelector = dict[str, Annotated[str, Field(max_length=63)]]
 
 
-class Site(Model):
-    """A location where members run, such as a data center, a zone or a group of nodes."""
+class Zone(Model):
+    """A group of nodes that can fail together, such as a rack or an availability zone."""
 
     name: Label
-    """The site's name, as shown in the status."""
+    """The zone's name, as shown in the status."""
     node_selector: NodeSelector
-    """Labels of the site's nodes."""
+    """Labels of the zone's nodes."""
 
 
 class Placement(Model):
@@ -70,19 +70,19 @@ class Placement(Model):
     """Taints of nodes that members tolerate."""
     priority_class_name: Annotated[str, Field(min_length=1, max_length=253)] | None = None
     """PriorityClass of the members."""
-    sites: Annotated[tuple[Site, ...], Field(strict=False, max_length=SITES_MAX)] = ()
-    """Sites to which members are assigned round-robin. A cluster of four on four sites survives
-    the loss of any site. If absent, members are spread over the zones of the nodes."""
+    zones: Annotated[tuple[Zone, ...], Field(strict=False, max_length=ZONES_MAX)] = ()
+    """Zones to which members are assigned round-robin. A cluster of four on four zones survives
+    the loss of any zone. If absent, members are spread by the nodes' zone label."""
 
     @model_validator(mode="after")
-    def _sites_differ(self) -> Self:
-        names = [site.name for site in self.sites]
-        refuse("names a site twice: name each once" if len(set(names)) < len(names) else None)
+    def _zones_differ(self) -> Self:
+        names = [zone.name for zone in self.zones]
+        refuse("names a zone twice: name each once" if len(set(names)) < len(names) else None)
         return self
 
-    def site(self, member: str) -> Site | None:
-        """The site of a member, by the number that its name ends with; None without sites."""
-        return self.sites[int(member.rsplit("-", 1)[1]) % len(self.sites)] if self.sites else None
+    def zone(self, member: str) -> Zone | None:
+        """The zone of a member, by the number that its name ends with; None without zones."""
+        return self.zones[int(member.rsplit("-", 1)[1]) % len(self.zones)] if self.zones else None
 
 
 class Window(Model):

@@ -98,8 +98,8 @@ SPEC_PROBLEMS = {
     "upgrade: {settleTime: 601s}": "spec.upgrade.settleTime=601s is out of range: use 0s to 600s",
     "upgrade: {rollback: yes please}": 'spec.upgrade.rollback="yes please" is not true or false: '
     "write one of them without quotes",
-    "placement: {sites: [{name: a, nodeSelector: {}}, {name: a, nodeSelector: {}}]}": "spec."
-    "placement names a site twice: name each once",
+    "placement: {zones: [{name: a, nodeSelector: {}}, {name: a, nodeSelector: {}}]}": "spec."
+    "placement names a zone twice: name each once",
     "placement: {tolerations: [{operator: In}]}": "spec.placement.tolerations[0].operator=In is "
     "not known: use Exists or Equal",
     "mode: &m Auto\n  trust: *m": "spec.trust is a YAML alias: write the value out",
@@ -205,7 +205,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "trust": "Byzantine",
         "storage": {"size": "1Gi", "reclaim": "Retain"},
         "resources": {},
-        "placement": {"tolerations": [], "sites": []},
+        "placement": {"tolerations": [], "zones": []},
         "upgrade": {"rollback": False, "stepDeadline": "300s", "settleTime": "10s"},
         "monitoring": {"podMonitor": False, "rules": False, "dashboard": False},
         "replaceAfter": "1800s",

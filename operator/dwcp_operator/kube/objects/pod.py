@@ -206,8 +206,8 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
 
 def _placed(placement: Placement, member: str) -> Object:
     """The user's placement settings. Unset fields are left to Kubernetes."""
-    site = placement.site(member)
-    selector = {**(placement.node_selector or {}), **(site.node_selector if site else {})}
+    zone = placement.zone(member)
+    selector = {**(placement.node_selector or {}), **(zone.node_selector if zone else {})}
     wanted = [
         t.model_dump(mode="json", by_alias=True, exclude_none=True) for t in placement.tolerations
     ]

@@ -118,7 +118,7 @@ def test_revisions_stay_the_same_across_versions_of_the_operator() -> None:
 
 
 def test_explicit_defaults_do_not_change_the_revision() -> None:
-    spelt = {"placement": {"tolerations": [], "sites": []}, "upgrade": {}, "resources": {}}
+    spelt = {"placement": {"tolerations": [], "zones": []}, "upgrade": {}, "resources": {}}
     assert subject(**spelt).cluster.template.revision == subject().cluster.template.revision
 
 
@@ -137,7 +137,7 @@ def test_a_pod_has_the_placement_of_the_spec() -> None:
         "nodeSelector": {"disk": "ssd"},
         "priorityClassName": "high",
         "tolerations": [{"key": "dedicated", "operator": "Exists", "effect": "NoSchedule"}],
-        "sites": [
+        "zones": [
             {"name": "north", "nodeSelector": {"zone": "n"}},
             {"name": "south", "nodeSelector": {"zone": "s"}},
         ],
@@ -155,12 +155,12 @@ def test_a_pod_has_the_placement_of_the_spec() -> None:
     assert "priorityClassName" not in pod_of()["spec"]
 
 
-def test_members_are_assigned_to_sites_round_robin() -> None:
-    sites = [{"name": name, "nodeSelector": {"zone": name}} for name in ("a", "b", "c", "d")]
-    placement = subject(replicas=7, placement={"sites": sites}).cluster.template.placement
-    dealt = [placement.site(f"demo-{i}") for i in range(7)]
+def test_members_are_assigned_to_zones_round_robin() -> None:
+    zones = [{"name": name, "nodeSelector": {"zone": name}} for name in ("a", "b", "c", "d")]
+    placement = subject(replicas=7, placement={"zones": zones}).cluster.template.placement
+    dealt = [placement.zone(f"demo-{i}") for i in range(7)]
     assert [s.name for s in dealt if s] == ["a", "b", "c", "d", "a", "b", "c"]
-    assert subject().cluster.template.placement.site("demo-0") is None
+    assert subject().cluster.template.placement.zone("demo-0") is None
 
 
 def test_resources_and_image_of_the_spec_override_the_defaults() -> None:
