@@ -21,7 +21,7 @@ from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.credentials import admin_of
-from dwcp_operator.kube.member_state import has_ended, is_terminating
+from dwcp_operator.kube.member_state import container_status, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.platform import Settings
@@ -112,11 +112,13 @@ class BackupReconciler:
         if is_terminating(pod):
             return
         before = _status_of(raw)
-        late = _stuck(pod)
-        if not has_ended(pod) and late is None:
+        # A sidecar can keep the Pod running, or make it fail, after the backup is complete.
+        ended = container_status(pod, build.CONTAINER).get("state", {}).get("terminated", {})
+        late = None if ended else _stuck(pod)
+        if not ended and not has_ended(pod) and late is None:
             return
-        outcome = _outcome(pod) if late is None else {"error": late}
-        if pod["status"]["phase"] == "Succeeded" and (taken := _taken(outcome)) is not None:
+        outcome = _outcome(ended) if late is None else {"error": late}
+        if ended.get("exitCode") == 0 and (taken := _taken(outcome)) is not None:
             after = before.model_copy(
                 update={"last": taken, "taken": before.taken + 1, "failures": 0}
             )
@@ -248,10 +250,8 @@ def _stuck(pod: Object) -> str | None:
     return f"its Pod has not ended after {deadline_s} s: {'; '.join(why)}"
 
 
-def _outcome(pod: Object) -> dict[str, Any]:
-    """Parse the termination message of the Pod's container."""
-    statuses: list[Any] = pod.get("status", {}).get("containerStatuses") or []
-    ended = statuses[0].get("state", {}).get("terminated", {}) if statuses else {}
+def _outcome(ended: Object) -> dict[str, Any]:
+    """Parse the termination message of a container."""
     try:
         parsed = json.loads(ended.get("message") or "{}")
     except ValueError:

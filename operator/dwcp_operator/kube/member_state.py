@@ -62,11 +62,16 @@ def is_terminating(resource: Mapping[str, Any] | None) -> bool:
     return resource is not None and "deletionTimestamp" in resource["metadata"]
 
 
-def termination_message(pod: Mapping[str, Any]) -> str:
+def container_status(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """The status of one container, or an empty one. The Pod may have sidecars, in any order."""
+    statuses: list[Mapping[str, Any]] = pod.get("status", {}).get("containerStatuses") or []
+    return next((status for status in statuses if status["name"] == name), {})
+
+
+def termination_message(pod: Mapping[str, Any], container: str) -> str:
     """The last termination message of a Pod's container."""
-    statuses: list[Any] = pod.get("status", {}).get("containerStatuses") or []
     for state in ("state", "lastState"):
-        ended = statuses[0].get(state, {}).get("terminated", {}) if statuses else {}
+        ended = container_status(pod, container).get(state, {}).get("terminated", {})
         if ended.get("message"):
             return str(ended["message"]).strip()[:1000]
     return ""

@@ -6,7 +6,7 @@ import secrets as random
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -35,6 +35,7 @@ from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import (
     Ages,
+    container_status,
     has_ended,
     is_terminating,
     member_state,
@@ -42,7 +43,7 @@ from dwcp_operator.kube.member_state import (
 )
 from dwcp_operator.kube.objects import backup, disruption, genesis, network, secrets, storage
 from dwcp_operator.kube.objects.names import ORIGIN_PORT, PEER_PORT, Object, Subject
-from dwcp_operator.kube.objects.pod import PodSettings, mounts_token, pod
+from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import Writer
@@ -229,15 +230,13 @@ class KubePlatform:
         seen: dict[str, int] = {}
         for member in self._subject.members:
             member_pod = self._current.find(POD, member)
-            statuses: list[Any] = (member_pod or {}).get("status", {}).get(
-                "containerStatuses"
-            ) or []
-            if member_pod is None or not statuses:
+            status = container_status(member_pod or {}, CONTAINER)
+            if member_pod is None or not status:
                 continue
-            uid, count = member_pod["metadata"]["uid"], statuses[0]["restartCount"]
+            uid, count = member_pod["metadata"]["uid"], status["restartCount"]
             seen[uid] = count
             if count > self._restarts.get(uid, count):
-                terminated = statuses[0].get("lastState", {}).get("terminated", {})
+                terminated = status.get("lastState", {}).get("terminated", {})
                 reason = restart_reason(terminated)
                 self._metrics.restarts.labels(str(reason)).inc()
                 code = terminated.get("exitCode", "unknown")
@@ -483,7 +482,7 @@ class KubePlatform:
             ) as response:
                 origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
-            ended = termination_message(server_pod)
+            ended = termination_message(server_pod, backup.CONTAINER)
             problem = f"{name} cannot serve the backup: {ended}" if ended else ""
             return ServedBackup(Source.STARTING, problem=problem)
         # A valid backup of another cluster verifies too. Only this hash says that it is the data

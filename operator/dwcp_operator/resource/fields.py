@@ -46,6 +46,11 @@ def checked(problem: Callable[[str], str | None]) -> AfterValidator:
     return AfterValidator(check)
 
 
+def cel(*checks: tuple[str, str]) -> dict[str, JsonValue]:
+    """The part of a field's schema that makes the API server check CEL rules, with messages."""
+    return {"x-kubernetes-validations": [{"rule": rule, "message": text} for rule, text in checks]}
+
+
 def _unique(values: tuple[str, ...]) -> tuple[str, ...]:
     if len(set(values)) != len(values):
         refuse("names something twice: name each once")

@@ -72,11 +72,12 @@ def status(server: ApiServer) -> dict[str, Any]:
 
 
 def end(server: ApiServer, phase: str, message: str) -> None:
-    """Make the attempt's Pod exit."""
+    """Make the attempt's container exit, while a sidecar keeps the Pod running."""
     (name,) = server.names("pods")
     pod = server.objects["pods", "shop", name]
-    state = {"terminated": {"message": message, "exitCode": 0}}
-    pod["status"] = {"phase": phase, "containerStatuses": [{"state": state}]}
+    state = {"terminated": {"message": message, "exitCode": int(phase == "Failed")}}
+    statuses = [{"name": "agent", "state": {"running": {}}}, {"name": "backup", "state": state}]
+    pod["status"] = {"phase": "Running", "containerStatuses": statuses}
 
 
 async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:

@@ -21,6 +21,7 @@ from dwcp_operator.resource.cluster import API_VERSION
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
+CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
 _BYTES_PER_S: Final = 2 * 1024**2
@@ -230,7 +231,7 @@ def _pod(
 ) -> Object:
     """A Pod that runs the command line, without any rights."""
     container: Object = {
-        "name": "backup",
+        "name": CONTAINER,
         **settings.image_fields(),
         "command": ["dwcp"],
         "args": arguments,
