@@ -31,22 +31,25 @@ def test_nodes_share_no_name_address_or_subnet(place: layout.Layout) -> None:
     nodes = place.nodes(layout.NODES_MAX)
     for values in (
         {n.name for n in nodes},
-        {n.address for n in nodes} | {layout.CONTROL_ADDRESS},
+        {n.address(layout.IPV4) for n in nodes},
         {n.bridge for n in nodes},
         {n.zone for n in nodes},
         {n.containerd_socket for n in nodes},
     ):
         assert len(values) >= len(nodes)
-    assert layout.CONTROL_ADDRESS not in {n.address for n in nodes}
+    assert layout.IPV4.control_address not in {n.address(layout.IPV4) for n in nodes}
 
 
-def test_networks_do_not_overlap_and_contain_their_addresses(place: layout.Layout) -> None:
+@pytest.mark.parametrize("family", [layout.IPV4, layout.IPV6], ids=["IPv4", "IPv6"])
+def test_networks_do_not_overlap_and_contain_their_addresses(
+    place: layout.Layout, family: layout.Family
+) -> None:
     nodes = place.nodes(layout.NODES_MAX)
-    networks = [layout.SERVICE_NETWORK, layout.NODE_NETWORK, *(n.pod_subnet for n in nodes)]
+    networks = [family.services, family.nodes, *(n.pod_subnet(family) for n in nodes)]
     assert not any(a.overlaps(b) for a, b in itertools.combinations(networks, 2))
-    assert all(n.pod_subnet.subnet_of(layout.POD_NETWORK) for n in nodes)
-    assert all(ipaddress.ip_address(n.address) in layout.NODE_NETWORK for n in nodes)
-    assert ipaddress.ip_address(layout.DNS_SERVICE_ADDRESS) in layout.SERVICE_NETWORK
+    assert all(n.pod_subnet(family)[-1] in family.pods for n in nodes)
+    assert all(ipaddress.ip_address(n.address(family)) in family.nodes for n in nodes)
+    assert ipaddress.ip_address(family.dns_service_address) in family.services
 
 
 def test_bridge_names_fit_an_interface(place: layout.Layout) -> None:
@@ -81,10 +84,10 @@ def test_unknown_node_is_answered_with_the_known_ones(place: layout.Layout) -> N
 
 
 def test_ip_batch_gives_every_node_its_address_and_no_way_out(place: layout.Layout) -> None:
-    lines = network.ip_batch(place.nodes(2)).splitlines()
+    lines = network.ip_batch(place.nodes(2), layout.IPV4).splitlines()
     assert "address replace 172.31.255.11/24 dev node0" in lines
     assert "address replace 172.31.255.12/24 dev node0" in lines
-    assert "route replace unreachable default" in lines
+    assert "route replace unreachable 0.0.0.0/0" in lines
     assert not [line for line in lines if " via " in line]
 
 
@@ -120,7 +123,7 @@ def test_the_kubelet_authenticates_and_authorizes_requests(place: layout.Layout)
     config: Any = node.kubelet_config(place, place.node(1))
     assert config["authentication"]["anonymous"]["enabled"] is False
     assert config["authorization"]["mode"] == "Webhook"
-    assert config["clusterDNS"] == [layout.DNS_SERVICE_ADDRESS]
+    assert config["clusterDNS"] == [layout.IPV4.dns_service_address]
 
 
 def test_kubelets_have_cgroup_roots_of_their_own(place: layout.Layout) -> None:

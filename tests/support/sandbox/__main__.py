@@ -13,7 +13,7 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.components import node
 from support.sandbox.host import packages
 from support.sandbox.images import Images
-from support.sandbox.layout import default_cache, default_state
+from support.sandbox.layout import STACKS, default_cache, default_state
 from support.sandbox.shell import SandboxError, step
 
 Command = Callable[[Sandbox, argparse.Namespace], None]
@@ -191,6 +191,7 @@ def parser() -> argparse.ArgumentParser:
 def _add_cluster_commands(add: Callable[[str, Command, str], argparse.ArgumentParser]) -> None:
     subparser = add("up", _up, "bring the sandbox up, or complete it")
     subparser.add_argument("--nodes", type=int, default=1)
+    subparser.add_argument("--stack", choices=list(STACKS), help="the IP families")
     subparser.add_argument("--volumes", type=int, default=16, help="per node and access mode")
     subparser.add_argument("--image-tar", type=Path, action="append", default=[], metavar="FILE")
     add("down", _down, "remove the sandbox and check that nothing is left")
@@ -229,7 +230,7 @@ def main() -> int:
     arguments = parser().parse_args()
     os.umask(0o022)  # a caller's stricter one would lock pods out of their volumes
     try:
-        sandbox = Sandbox(arguments.state, arguments.cache)
+        sandbox = Sandbox(arguments.state, arguments.cache, getattr(arguments, "stack", None))
         arguments.call(sandbox, arguments)
     except SandboxError as error:
         print(f"sandbox: {error}", file=sys.stderr)

@@ -14,7 +14,7 @@ from support.sandbox.components import control_plane, dns, node, pki, storage
 from support.sandbox.host import cgroups, network, packages
 from support.sandbox.host.processes import boot_id
 from support.sandbox.images import COMPONENT_IMAGES, Images
-from support.sandbox.layout import API_SERVICE_ADDRESS, DNS_DOMAIN, NODES_MAX, VOLUMES_MAX, Node
+from support.sandbox.layout import DNS_DOMAIN, NODES_MAX, VOLUMES_MAX, Node
 from support.sandbox.shell import CommandError, SandboxError, say, step, wait_until, write_file
 
 DNS_REPLICAS_MAX = 2
@@ -71,6 +71,8 @@ def _clear_stale(sandbox: Sandbox, nodes: int, volumes: int) -> None:
         reason = "with other programs"
     elif stored.nodes > nodes:
         reason = f"with {stored.nodes} nodes"
+    elif stored.stack != sandbox.layout.stack:
+        reason = "with other IP families"
     elif stored.volumes != volumes:
         reason = "with another number of volumes"
     else:
@@ -88,7 +90,9 @@ def record_for(sandbox: Sandbox, nodes: int, volumes: int) -> record.Record:
     else:
         tunables, absent = stored.tunables, stored.absent
     programs = str(binaries.directory(sandbox.cache))
-    return record.Record(nodes, volumes, programs, tunables=tunables, absent=absent)
+    return record.Record(
+        nodes, volumes, programs, sandbox.layout.stack, tunables=tunables, absent=absent
+    )
 
 
 def _healthy(sandbox: Sandbox, nodes: int) -> bool:
@@ -130,7 +134,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
         node.start_kubelet(layout, n, sandbox.programs, sandbox.processes)
     with step("volumes and cluster DNS objects"):
         sandbox.apply(storage.manifest(nodes, wanted.volumes))
-        sandbox.apply(dns.manifest(min(DNS_REPLICAS_MAX, wanted.nodes)))
+        sandbox.apply(dns.manifest(min(DNS_REPLICAS_MAX, wanted.nodes), layout.primary))
     with step(f"{wanted.nodes} nodes Ready"):
         wait_until(lambda: _nodes_missing(sandbox, nodes), timeout_s=READY_TIMEOUT_S)
     if outage:
@@ -223,6 +227,6 @@ def _dns_missing(sandbox: Sandbox) -> str:
         addresses = sandbox.resolve(PROBE_NAME)
     except SandboxError as error:
         return str(error)
-    if addresses != [API_SERVICE_ADDRESS]:
-        return f"{PROBE_NAME} resolves to {addresses}, not to {API_SERVICE_ADDRESS}"
+    if addresses != [address := sandbox.layout.primary.api_service_address]:
+        return f"{PROBE_NAME} resolves to {addresses}, not to {address}"
     return ""

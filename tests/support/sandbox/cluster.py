@@ -20,10 +20,16 @@ TOKEN_DURATION = "24h"
 
 
 class Sandbox:
-    """The sandbox in a state directory; making the object does nothing to the machine."""
+    """The sandbox in a state directory; making the object does nothing to the machine.
 
-    def __init__(self, state_dir: Path | None = None, cache_dir: Path | None = None) -> None:
-        self.layout = Layout((state_dir or default_state()).resolve())
+    `stack` is a key of layout.STACKS. The default is that of the running sandbox, or else ipv4.
+    """
+
+    def __init__(
+        self, state_dir: Path | None = None, cache_dir: Path | None = None, stack: str | None = None
+    ) -> None:
+        place = Layout((state_dir or default_state()).resolve())
+        self.layout = Layout(place.state, stack or (record.read(place) or place).stack)
         self.cache = (cache_dir or default_cache()).resolve()
         self.processes = Processes(self.layout.processes, self.layout.logs)
 
@@ -98,7 +104,7 @@ class Sandbox:
         return network.connect(self.layout, host, port)
 
     def resolve(self, name: str) -> list[str]:
-        """The IPv4 addresses that cluster DNS gives for `name`."""
+        """The addresses of the primary family that cluster DNS gives for `name`."""
         return dns.resolve(self.layout, name)
 
     def load_image(self, archive: Path) -> None:

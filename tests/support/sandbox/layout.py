@@ -17,16 +17,44 @@ from support.sandbox.shell import SandboxError
 NODES_MAX = 9
 VOLUMES_MAX = 99
 
-SERVICE_NETWORK = ipaddress.IPv4Network("10.96.0.0/16")
-API_SERVICE_ADDRESS = str(SERVICE_NETWORK[1])
-DNS_SERVICE_ADDRESS = str(SERVICE_NETWORK[10])
-DNS_DOMAIN = "cluster.local"
+DNS_DOMAIN = "sandbox.test"  # not cluster.local, so that nothing can depend on that
 
-POD_NETWORK = ipaddress.IPv4Network("10.244.0.0/16")
-NODE_NETWORK = ipaddress.IPv4Network("172.31.255.0/24")
-CONTROL_ADDRESS = str(NODE_NETWORK[1])
+Network = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """The networks of one IP family."""
+
+    services: Network
+    pods: Network
+    nodes: Network
+
+    @property
+    def api_service_address(self) -> str:
+        return str(self.services[1])
+
+    @property
+    def dns_service_address(self) -> str:
+        return str(self.services[10])
+
+    @property
+    def control_address(self) -> str:
+        return str(self.nodes[1])
+
+    @property
+    def default_route(self) -> str:
+        return "0.0.0.0/0" if self.nodes.version == 4 else "::/0"
+
+
+IPV4 = Family(*map(ipaddress.IPv4Network, ("10.96.0.0/16", "10.244.0.0/16", "172.31.255.0/24")))
+IPV6 = Family(*map(ipaddress.IPv6Network, ("fd00:96::/112", "fd00:244::/56", "fd00:31::/64")))
+STACKS = {"ipv4": (IPV4,), "ipv6": (IPV6,), "dual": (IPV4, IPV6)}
+"""The families of pods, Services and nodes. The primary one comes first."""
+
 API_PORT = 6443
-API_SERVER = f"https://{CONTROL_ADDRESS}:{API_PORT}"
+API_SERVER = f"https://{IPV4.control_address}:{API_PORT}"
+"""For kubeconfigs, in every stack. Pods use the Service `kubernetes`."""
 NODE_BRIDGE = "node0"
 
 
@@ -59,14 +87,12 @@ class Node:
     def zone(self) -> str:
         return f"zone-{self.number}"
 
-    @property
-    def address(self) -> str:
-        return str(NODE_NETWORK[10 + self.number])
+    def address(self, family: Family) -> str:
+        return str(family.nodes[10 + self.number])
 
-    @property
-    def pod_subnet(self) -> ipaddress.IPv4Network:
-        """The /24 from which the pods of this node get their addresses."""
-        return ipaddress.IPv4Network((int(POD_NETWORK[256 * self.number]), 24))
+    def pod_subnet(self, family: Family) -> Network:
+        """The /24 or /64 from which the pods of this node get their addresses."""
+        return list(family.pods.subnets(8))[self.number]
 
     @property
     def bridge(self) -> str:
@@ -94,6 +120,7 @@ class Layout:
     """Every name and path of the sandbox whose state is in the directory `state`."""
 
     state: Path
+    stack: str = "ipv4"
 
     def __post_init__(self) -> None:
         # The longest socket below, nodes/1/kubelet/pod-resources/kubelet.sock, must fit 107 bytes.
@@ -101,6 +128,14 @@ class Layout:
             raise SandboxError(
                 f"--state {self.state}: use an absolute path of at most 60 characters"
             )
+
+    @property
+    def families(self) -> tuple[Family, ...]:
+        return STACKS[self.stack]
+
+    @property
+    def primary(self) -> Family:
+        return self.families[0]
 
     @property
     def name(self) -> str:

@@ -44,6 +44,7 @@ class Record:
     nodes: int
     volumes: int
     programs: str
+    stack: str = "ipv4"
     boot: str = field(default_factory=boot_id)
     tunables: dict[str, str] = field(default_factory=dict)
     absent: list[str] = field(default_factory=list)

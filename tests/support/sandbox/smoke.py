@@ -11,7 +11,7 @@ from typing import Any
 
 from support.sandbox.cluster import Sandbox
 from support.sandbox.images import PROBE_IMAGE
-from support.sandbox.layout import API_SERVICE_ADDRESS, DNS_DOMAIN
+from support.sandbox.layout import DNS_DOMAIN
 from support.sandbox.shell import CommandError, SandboxError, say, step
 
 NAMESPACE = "sandbox-smoke"
@@ -149,7 +149,8 @@ def _check_answer(answer: dict[str, Any], visits: int) -> None:
 
 def _check_names(sandbox: Sandbox) -> None:
     addresses = _in_client(sandbox, "resolve", "kubernetes.default.svc").split()
-    _expect(addresses == [API_SERVICE_ADDRESS], f"{API_SERVICE_ADDRESS}, not {addresses}")
+    wanted = sandbox.layout.primary.api_service_address
+    _expect(addresses == [wanted], f"{wanted}, not {addresses}")
     try:
         _in_client(sandbox, "resolve", "example.com.")
     except CommandError:

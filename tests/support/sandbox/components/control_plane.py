@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from support.sandbox.components.pki import FRONT_PROXY
-from support.sandbox.layout import API_PORT, CONTROL_ADDRESS, POD_NETWORK, SERVICE_NETWORK, Layout
+from support.sandbox.layout import API_PORT, Layout
 from support.sandbox.shell import write_file
 
 NODE_LOST_AFTER = "16s"
@@ -41,8 +41,8 @@ def api_server(layout: Layout) -> list[str]:
     return [
         "kube-apiserver",
         "--etcd-servers=http://127.0.0.1:2379",
-        f"--service-cluster-ip-range={SERVICE_NETWORK}",
-        f"--advertise-address={CONTROL_ADDRESS}",
+        f"--service-cluster-ip-range={','.join(str(one.services) for one in layout.families)}",
+        f"--advertise-address={layout.primary.control_address}",
         "--bind-address=0.0.0.0",
         f"--secure-port={API_PORT}",
         f"--tls-cert-file={pki / 'apiserver.crt'}",
@@ -128,10 +128,10 @@ def proxy_config(layout: Layout) -> dict[str, Any]:
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
         "mode": "iptables",
-        "clusterCIDR": str(POD_NETWORK),
+        "clusterCIDR": ",".join(str(family.pods) for family in layout.families),
         "hostnameOverride": layout.node(1).name,
         "clientConnection": {"kubeconfig": str(layout.pki / "proxy.kubeconfig")},
-        "bindAddress": CONTROL_ADDRESS,
+        "bindAddress": layout.primary.control_address,
         "healthzBindAddress": "127.0.0.1:10256",
         "metricsBindAddress": "127.0.0.1:10249",
         "conntrack": {**limits, **timeouts},

@@ -10,7 +10,7 @@ from typing import Any
 
 from support.sandbox.binaries import COREDNS
 from support.sandbox.host.network import inside
-from support.sandbox.layout import DNS_DOMAIN, DNS_SERVICE_ADDRESS, Layout
+from support.sandbox.layout import DNS_DOMAIN, IPV4, IPV6, Family, Layout
 from support.sandbox.shell import SandboxError
 
 IMAGE = f"localhost/sandbox/coredns:{COREDNS}"
@@ -19,6 +19,7 @@ LABELS = {"k8s-app": "kube-dns"}
 SELECTOR = ",".join(f"{label}={value}" for label, value in LABELS.items())
 PORT = 1053  # not 53: CoreDNS runs without any right
 READY_PORT = 8181
+A, AAAA = 1, 28
 
 # There is no `forward`: a name outside the cluster gets its answer, "refused", at once.
 COREFILE = f""".:{PORT} {{
@@ -41,7 +42,7 @@ def _object(api: str, kind: str, name: str, **fields: Any) -> dict[str, Any]:
     return {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}
 
 
-def manifest(replicas: int) -> dict[str, Any]:
+def manifest(replicas: int, family: Family = IPV4) -> dict[str, Any]:
     """All objects of cluster DNS as one List; replicas spread over nodes."""
     rbac = "rbac.authorization.k8s.io"
     watch = ["list", "watch"]
@@ -55,7 +56,7 @@ def manifest(replicas: int) -> dict[str, Any]:
         {"name": f"dns-{protocol.lower()}", "port": 53, "targetPort": PORT, "protocol": protocol}
         for protocol in ("UDP", "TCP")
     ]
-    service = {"clusterIP": DNS_SERVICE_ADDRESS, "selector": LABELS, "ports": ports}
+    service = {"clusterIP": family.dns_service_address, "selector": LABELS, "ports": ports}
     items = [
         _object("v1", "ServiceAccount", "coredns"),
         _object(f"{rbac}/v1", "ClusterRole", "sandbox:coredns", rules=rules),
@@ -111,17 +112,17 @@ def _container() -> dict[str, Any]:
     }
 
 
-def encode_query(name: str, number: int) -> bytes:
-    """A query for the IPv4 addresses of `name` (RFC 1035, section 4.1)."""
+def encode_query(name: str, number: int, kind: int = A) -> bytes:
+    """A query for the addresses of `name` (RFC 1035, section 4.1)."""
     recursion_desired = 0x0100
     header = struct.pack(">6H", number, recursion_desired, 1, 0, 0, 0)
     labels = [label.encode() for label in name.rstrip(".").split(".")]
     question = b"".join(bytes([len(label)]) + label for label in labels)
-    return header + question + b"\0" + struct.pack(">2H", 1, 1)
+    return header + question + b"\0" + struct.pack(">2H", kind, 1)
 
 
 def decode_answer(answer: bytes, number: int) -> list[str]:
-    """The IPv4 addresses in an answer to a query with that number; none for a failure."""
+    """The addresses in an answer to a query with that number; none for a failure."""
     answered, flags, questions, answers, _, _ = struct.unpack_from(">6H", answer)
     if answered != number or flags & 0x000F:
         return []
@@ -133,8 +134,8 @@ def decode_answer(answer: bytes, number: int) -> list[str]:
         position = _skip_name(answer, position)
         kind, _, _, length = struct.unpack_from(">2HIH", answer, position)
         position += 10
-        if kind == 1:
-            addresses.append(str(ipaddress.IPv4Address(answer[position : position + length])))
+        if kind in (A, AAAA):
+            addresses.append(str(ipaddress.ip_address(answer[position : position + length])))
         position += length
     return addresses
 
@@ -149,16 +150,17 @@ def _skip_name(message: bytes, position: int) -> int:
 
 
 def resolve(layout: Layout, name: str, timeout_s: float = 1.0) -> list[str]:
-    """Ask cluster DNS, from inside the namespace, for the IPv4 addresses of `name`.
+    """Ask cluster DNS, from inside the namespace, for the primary addresses of `name`.
 
     Raises: SandboxError when there is no answer in time.
     """
     number = secrets.randbelow(1 << 16)
-    with inside(layout, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as client:
+    family, kind = (socket.AF_INET6, AAAA) if layout.primary == IPV6 else (socket.AF_INET, A)
+    with inside(layout, lambda: socket.socket(family, socket.SOCK_DGRAM)) as client:
         client.settimeout(timeout_s)
         try:
-            client.connect((DNS_SERVICE_ADDRESS, 53))
-            client.send(encode_query(name, number))
+            client.connect((layout.primary.dns_service_address, 53))
+            client.send(encode_query(name, number, kind))
             return decode_answer(client.recv(4096), number)
         except OSError as error:
             raise SandboxError(f"cluster DNS did not answer for {name}: {error}") from error

@@ -13,7 +13,7 @@ from pathlib import Path
 from support.sandbox.host import cgroups, mounts
 from support.sandbox.host.packages import cni_directory
 from support.sandbox.host.processes import Processes
-from support.sandbox.layout import DNS_DOMAIN, DNS_SERVICE_ADDRESS, POD_NETWORK, Layout, Node
+from support.sandbox.layout import DNS_DOMAIN, Layout, Node
 from support.sandbox.shell import CommandError, SandboxError, run, wait_until, write_file
 
 PAUSE_IMAGE = "localhost/sandbox/pause:1"
@@ -63,8 +63,8 @@ def cni_config(layout: Layout, node: Node) -> dict[str, object]:
         "ipam": {
             "type": "host-local",
             "dataDir": str(node.root / "addresses"),
-            "ranges": [[{"subnet": str(node.pod_subnet)}]],
-            "routes": [{"dst": "0.0.0.0/0"}],
+            "ranges": [[{"subnet": str(node.pod_subnet(family))}] for family in layout.families],
+            "routes": [{"dst": family.default_route} for family in layout.families],
         },
     }
     ports = {"type": "portmap", "capabilities": {"portMappings": True}}
@@ -90,16 +90,16 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
         "authorization": {"mode": "Webhook"},
         "tlsCertFile": str(pki / f"{node.name}.crt"),
         "tlsPrivateKeyFile": str(pki / f"{node.name}.key"),
-        "address": node.address,
-        "healthzBindAddress": node.address,
+        "address": node.address(layout.primary),
+        "healthzBindAddress": node.address(layout.primary),
         "containerRuntimeEndpoint": f"unix://{node.containerd_socket}",
         "cgroupDriver": "cgroupfs",
         "cgroupRoot": f"/{pods_group(layout, node)}",
         "enforceNodeAllocatable": [],
         "failSwapOn": False,
-        "clusterDNS": [DNS_SERVICE_ADDRESS],
+        "clusterDNS": [layout.primary.dns_service_address],
         "clusterDomain": DNS_DOMAIN,
-        "podCIDR": str(node.pod_subnet),
+        "podCIDR": str(node.pod_subnet(layout.primary)),
         "resolvConf": str(layout.resolv_conf),
         "podLogsDir": str(node.root / "pod-logs"),
         "volumePluginDir": str(node.root / "volume-plugins"),
@@ -112,7 +112,7 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
         # Images are brought in by hand, so none may be collected; a full disk is the machine's.
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"memory.available": "50Mi", "nodefs.available": "1%"},
-        "maxPods": min(110, POD_NETWORK.num_addresses),
+        "maxPods": 110,
     }
 
 
@@ -182,7 +182,7 @@ def start_kubelet(layout: Layout, node: Node, programs: Path, processes: Process
         f"--config={config}",
         f"--kubeconfig={layout.pki / f'{node.name}.kubeconfig'}",
         f"--hostname-override={node.name}",
-        f"--node-ip={node.address}",
+        f"--node-ip={','.join(map(node.address, layout.families))}",
         f"--root-dir={node.kubelet_root}",
         f"--cert-dir={node.root / 'serving'}",
         f"--node-labels={labels}",

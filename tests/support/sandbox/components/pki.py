@@ -14,9 +14,9 @@ from pathlib import Path
 
 from support.sandbox.layout import (
     API_SERVER,
-    API_SERVICE_ADDRESS,
-    CONTROL_ADDRESS,
     DNS_DOMAIN,
+    IPV4,
+    IPV6,
     Layout,
     Node,
 )
@@ -53,7 +53,9 @@ def control_plane_certificates() -> list[Certificate]:
     """The server and client certificates for the API server."""
     service = "kubernetes.default.svc"
     names = ("localhost", "kubernetes", "kubernetes.default", service, f"{service}.{DNS_DOMAIN}")
-    addresses = ("127.0.0.1", CONTROL_ADDRESS, API_SERVICE_ADDRESS)
+    addresses = ["127.0.0.1"]
+    for family in (IPV4, IPV6):
+        addresses += [family.control_address, family.api_service_address]
     serves = (*(f"DNS:{name}" for name in names), *(f"IP:{address}" for address in addresses))
     return [
         Certificate("apiserver", "kube-apiserver", serves=serves),
@@ -68,7 +70,7 @@ def control_plane_certificates() -> list[Certificate]:
 
 def node_certificate(node: Node) -> Certificate:
     """A kubelet's certificate: it serves at the node's address and is a client as well."""
-    serves = (f"DNS:{node.name}", f"IP:{node.address}")
+    serves = (f"DNS:{node.name}", f"IP:{node.address(IPV4)}", f"IP:{node.address(IPV6)}")
     return Certificate(node.name, f"system:node:{node.name}", "system:nodes", serves)
 
 

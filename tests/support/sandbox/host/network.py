@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from support.sandbox.layout import (
-    CONTROL_ADDRESS,
+    IPV4,
+    IPV6,
     NODE_BRIDGE,
-    NODE_NETWORK,
-    SERVICE_NETWORK,
+    Family,
     Layout,
     Node,
 )
@@ -36,20 +36,25 @@ SYSCTLS = {
     "net/ipv4/conf/default/rp_filter": "0",
     "net/bridge/bridge-nf-call-iptables": "1",
 }
+IPV6_SYSCTLS = {
+    "net/ipv6/conf/all/forwarding": "1",
+    "net/ipv6/conf/default/accept_dad": "0",  # a new bridge would be silent for two seconds
+    "net/bridge/bridge-nf-call-ip6tables": "1",
+}
 
 
-def ip_batch(nodes: Sequence[Node]) -> str:
+def ip_batch(nodes: Sequence[Node], family: Family) -> str:
     """The `ip -batch` script that sets up the namespace; every line may be repeated safely."""
-    prefix = NODE_NETWORK.prefixlen
-    addresses = [CONTROL_ADDRESS, *(node.address for node in nodes)]
+    prefix = family.nodes.prefixlen
+    addresses = [family.control_address, *(node.address(family) for node in nodes)]
     return "\n".join(
         [
             "link set lo up",
             *(f"address replace {a}/{prefix} dev {NODE_BRIDGE}" for a in addresses),
             f"link set {NODE_BRIDGE} up",
             # A connection to a Service needs a route before its address is translated.
-            f"route replace {SERVICE_NETWORK} dev {NODE_BRIDGE}",
-            "route replace unreachable default",
+            f"route replace {family.services} dev {NODE_BRIDGE}",
+            f"route replace unreachable {family.default_route}",
             "",
         ]
     )
@@ -59,16 +64,19 @@ def create(layout: Layout, nodes: Sequence[Node]) -> None:
     """Make the namespace, the node bridge and the nodes' addresses, or complete them."""
     if not layout.namespace_file.exists():
         run(["ip", "netns", "add", layout.name])
+    inside(
+        layout, lambda: _set_sysctls(SYSCTLS | (IPV6_SYSCTLS if IPV6 in layout.families else {}))
+    )
     try:
         run(["ip", "-n", layout.name, "link", "show", NODE_BRIDGE])
     except CommandError:
         run(["ip", "-n", layout.name, "link", "add", NODE_BRIDGE, "type", "bridge"])
-    run(["ip", "-n", layout.name, "-batch", "-"], stdin=ip_batch(nodes))
-    inside(layout, _set_sysctls)
+    for family in {IPV4, *layout.families}:
+        run(["ip", "-n", layout.name, "-batch", "-"], stdin=ip_batch(nodes, family))
 
 
-def _set_sysctls() -> None:
-    for name, value in SYSCTLS.items():
+def _set_sysctls(sysctls: dict[str, str]) -> None:
+    for name, value in sysctls.items():
         path = Path("/proc/sys") / name  # a thread sees its own namespace's there
         if not path.exists():
             raise SandboxError(f"the kernel has no {name}: try `modprobe br_netfilter`")
