@@ -18,6 +18,7 @@ from msgspec import structs
 
 from dwcp_gateway.grpc.http2 import PREFACE
 from dwcp_gateway.grpc.rpc import RpcServer
+from dwcp_runtime.addresses import join_address
 from dwcp_runtime.certificates import TlsFiles, renewing_context
 from dwcp_runtime.listener import Listener
 
@@ -54,7 +55,7 @@ class _FirstBytes(asyncio.Protocol):
 def url_of(host: str, port: int, files: TlsFiles | None) -> str:
     """The URL of a port that `open_port` has opened with these TLS files."""
     scheme = "http" if files is None else "https"
-    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+    return f"{scheme}://{join_address(host or 'localhost', port)}"
 
 
 @asynccontextmanager

@@ -24,6 +24,7 @@ from dwcp_gateway.http.health import probes_runner
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port, url_of
+from dwcp_runtime.addresses import join_address
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.garbage_collection import collect_rarely
@@ -149,7 +150,7 @@ async def _serve(options: Options, mount: Mount, on_ready: Callable[[str], None]
 
 def _cannot_listen(options: Options, error: OSError) -> int:
     addresses = [address for address in (options.listen, options.probes) if address is not None]
-    where = " or ".join(f"{host}:{port}" for host, port in addresses)
+    where = " or ".join(join_address(*address) for address in addresses)
     return _fail(EXIT_ADDRESS, f"can't listen on {where}: {error.strerror}")
 
 

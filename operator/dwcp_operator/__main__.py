@@ -43,7 +43,7 @@ EXIT_REFUSED = 78
 )
 @click.option("--identity", envvar="DWCP_IDENTITY", required=True, help="Names this process.")
 @click.option("--lease-namespace", envvar="DWCP_LEASE_NAMESPACE", required=True)
-@click.option("--http-host", envvar="DWCP_HTTP_HOST", default="0.0.0.0")  # noqa: S104 - probes
+@click.option("--http-host", envvar="DWCP_HTTP_HOST", default="", help="All addresses if empty.")
 @click.option("--http-port", envvar="DWCP_HTTP_PORT", default=8080)
 def _command(
     image: str,

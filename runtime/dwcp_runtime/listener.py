@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import Any, Final, Generic, TypeVar, cast
 
+from dwcp_runtime.addresses import source_of
 from dwcp_runtime.certificates import RenewingContext
 
 MIB: Final = 1024 * 1024
@@ -126,7 +127,7 @@ class _FairQueue(Generic[_Item]):
 
 
 class _Address(_Usage):
-    """The connections of a pool that come from one IP address, the oldest first."""
+    """The connections of a pool that come from one address (see `source_of`), the oldest first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -258,7 +259,7 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         self._is_paused, self._is_reading, self._is_starting = False, True, False
         self._request_bytes = self._unsent_bytes = 0
         self._cost_s = 0.0
-        self.host = host
+        self.host = source_of(host, lambda: accepted.getsockname()[0])
         self.held_bytes = 0
         self.is_trusted = False
         self._pool: Pool | None = listener.strangers
@@ -619,7 +620,10 @@ class Listener:
         self._loop = asyncio.get_running_loop()
 
     async def start(self, host: str, port: int, *, shared: bool = False) -> int:
-        """Listen, and return the port. Other processes can use a `shared` one. Raises OSError."""
+        """Listen, and return the port. Raises OSError.
+
+        The host "" means all IPv4 and IPv6 addresses. Other processes can use a `shared` port.
+        """
         bound = await self._loop.create_server(
             asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
         )

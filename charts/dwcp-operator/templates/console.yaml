@@ -82,6 +82,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "dwcp.consoleSelector" . | nindent 4 }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "dwcp.consoleSelector" . | nindent 4 }}
   ports:
     - name: https

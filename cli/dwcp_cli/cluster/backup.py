@@ -23,6 +23,7 @@ from dwcp_cli.common.exit_codes import (
 )
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, row_text, show, warn
+from dwcp_cli.servers.gateway import Address
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups import encryption
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -30,6 +31,7 @@ from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.server import serve_backup
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
+from dwcp_runtime.addresses import join_address
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
@@ -268,27 +270,24 @@ def export(
 @click.option("--genesis", type=_Hash(), metavar="HASH", required=True)
 @_at
 @_key_file
-@click.option("--listen", default="127.0.0.1:7430", show_default=True, metavar="HOST:PORT")
+@click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
 @click.option("--origin-port", type=int, help="A second port that serves only the backup's hashes.")
 def serve(
     source: str,
     genesis: bytes,
     at: datetime | None,
     key_file: Path | None,
-    listen: str,
+    listen: tuple[str, int],
     origin_port: int | None,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it."""
     from dwcp_operator.backups.replay import assemble
 
-    host, _, port = listen.rpartition(":")
-    if not port.isdecimal():
-        raise click.UsageError(f"--listen {listen} is not HOST:PORT")
     with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
         file = Path(scratch) / "backup"
         origin = assemble(source, encryption.read_key(key_file), genesis, at, file).origin
-        click.echo(f"serving entry {origin.index} of {source} on {listen}")
-        serve_backup(file, origin, host, int(port), origin_port)
+        click.echo(f"serving entry {origin.index} of {source} on {join_address(*listen)}")
+        serve_backup(file, origin, *listen, origin_port)
 
 
 def _genesis_hash_in(data_dir: Path) -> bytes:

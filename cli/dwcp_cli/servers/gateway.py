@@ -17,6 +17,7 @@ from dwcp_cli.common.options import (
     timeout_option,
 )
 from dwcp_cli.common.output import RESULT, show
+from dwcp_runtime.addresses import split_address
 
 if TYPE_CHECKING:
     from dwcp_runtime.certificates import TlsFiles
@@ -31,10 +32,10 @@ class Address(click.ParamType[tuple[str, int]]):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, int]:
         """Host and port; an IPv6 address is written in brackets."""
-        host, colon, port = str(value).rpartition(":")
-        if not colon or not host or not (port.isascii() and port.isdigit() and int(port) < 65536):
-            self.fail(f"{value!r} is not HOST:PORT, such as 127.0.0.1:2379", param, ctx)
-        return host.removeprefix("[").removesuffix("]"), int(port)
+        try:
+            return split_address(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 @click.command()
@@ -44,8 +45,9 @@ class Address(click.ParamType[tuple[str, int]]):
     type=Address(),
     default="127.0.0.1:2379",
     show_default=True,
-    help="Where to listen. Anyone who can reach it has the client's permissions, unless you use "
-    "`etcdctl auth enable`, --users or --tls-client-authority.",
+    help="Where to listen; :PORT for all IPv4 and IPv6 addresses. Anyone who can reach it has the "
+    "client's permissions, unless you use `etcdctl auth enable`, --users or "
+    "--tls-client-authority.",
 )
 @click.option(
     "--advertise",

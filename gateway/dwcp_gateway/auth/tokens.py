@@ -21,6 +21,7 @@ from msgspec import Struct
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.passwords import hash_password, matches
+from dwcp_runtime.addresses import source_of
 
 T = TypeVar("T")
 
@@ -50,7 +51,8 @@ def caller_of(token: str, transport: asyncio.BaseTransport | None) -> Caller:
     certificate, peer = transport.get_extra_info("peercert"), transport.get_extra_info("peername")
     fields = (field for part in (certificate or {}).get("subject", ()) for field in part)
     common_name = next((value for key, value in fields if key == "commonName"), "")
-    return Caller(token, common_name, peer[0] if peer else "")
+    address = source_of(peer[0], lambda: transport.get_extra_info("sockname")[0]) if peer else ""
+    return Caller(token, common_name, address)
 
 
 class Tokens:

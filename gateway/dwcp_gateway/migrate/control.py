@@ -6,6 +6,8 @@ import http.client
 import json
 from typing import Any, Final
 
+from dwcp_runtime.addresses import join_address
+
 TIMEOUT_S: Final = 600.0
 """A comparison can take minutes."""
 
@@ -26,8 +28,8 @@ def ask_proxy(address: tuple[str, int], method: str, path: str) -> dict[str, Any
         response = connection.getresponse()
         answer: dict[str, Any] = json.loads(response.read())
     except (OSError, ValueError, http.client.HTTPException) as error:
-        host, port = address
-        raise NoProxyError(f"no proxy answers on {host}:{port} ({error}): see --control") from None
+        where = join_address(*address)
+        raise NoProxyError(f"no proxy answers on {where} ({error}): see --control") from None
     finally:
         connection.close()
     if response.status != 200:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import socket
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -26,5 +27,13 @@ def serve_backup(file: Path, origin: Origin, host: str, port: int, origin_port: 
     app = web.Application()
     app.router.add_get("/origin", get_origin)
     app.router.add_get("/backup", get_backup)
-    second = None if origin_port is None else socket.create_server((host, origin_port))
-    web.run_app(app, host=host, port=port, sock=second, print=None, access_log=None)
+
+    async def serve() -> None:
+        runner = web.AppRunner(app, handle_signals=True, access_log=None)
+        await runner.setup()
+        for one in {port, origin_port} - {None}:
+            await web.TCPSite(runner, host or None, one).start()
+        await asyncio.Event().wait()
+
+    with suppress(web.GracefulExit):
+        asyncio.run(serve())

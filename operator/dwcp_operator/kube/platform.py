@@ -54,6 +54,7 @@ from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_runtime.addresses import join_address
 
 ORIGIN_BYTES_MAX: Final = 4096
 EPOCHS_BYTES_MAX: Final = 700_000
@@ -263,7 +264,7 @@ class KubePlatform:
         return MemberContact(
             peer_address=f"{subject.host(name)}:{PEER_PORT}",
             client_url=subject.client_url(name),
-            current_url=subject.url(f"[{ip}]" if ":" in ip else ip) if ip else None,
+            current_url=subject.url(ip) if ip else None,
             token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
         )
 
@@ -475,10 +476,10 @@ class KubePlatform:
             return ServedBackup()
         if begun:
             return ServedBackup(Source.SERVING)
-        address = server_pod.get("status", {}).get("podIP")
+        address = server_pod.get("status", {}).get("podIP") or ""
         try:
             async with self._http.get(
-                f"http://{address}:{ORIGIN_PORT}/origin", timeout=TIMEOUT
+                f"http://{join_address(address, ORIGIN_PORT)}/origin", timeout=TIMEOUT
             ) as response:
                 origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):

@@ -28,6 +28,7 @@ from dwcp_operator.kube.api import (
     Kind,
     KubeApi,
 )
+from dwcp_operator.kube.cluster_domain import cluster_domain
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
@@ -101,6 +102,7 @@ def subject_of(raw: Mapping[str, Any]) -> Subject:
             raw["metadata"]["uid"],
             tuple(known["names"]) if known else None,
             tuple(known.get("joining") or ()),
+            domain=cluster_domain(),
         )
     except ValidationError as error:
         first = error.errors(include_url=False)[0]

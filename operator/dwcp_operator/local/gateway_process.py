@@ -21,6 +21,7 @@ from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewaySite
 from dwcp_gateway import process
 from dwcp_gateway.backends import Backends
+from dwcp_runtime.addresses import split_address
 
 
 def run(options: process.Options, *, actions: bool) -> int:
@@ -63,8 +64,7 @@ def main() -> int:
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--listen", metavar="HOST:PORT", required=True)
     arguments = parser.parse_args()
-    host, _, port = arguments.listen.rpartition(":")
-    return run(process.Options(arguments.data, (host, int(port))), actions=True)
+    return run(process.Options(arguments.data, split_address(arguments.listen)), actions=True)
 
 
 if __name__ == "__main__":

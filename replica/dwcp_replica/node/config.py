@@ -7,6 +7,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
@@ -27,11 +28,8 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Read "HOST:PORT" or "[HOST]:PORT". Raises ValueError with a message."""
-        host, colon, port = text.rpartition(":")
-        if not colon or not host or not (port.isascii() and port.isdigit() and int(port) < 65536):
-            raise ValueError(f"{text!r} is not HOST:PORT")
-        return cls(host.removeprefix("[").removesuffix("]"), int(port))
+        """See `split_address`. Raises ValueError with a message."""
+        return cls(*split_address(text))
 
 
 class Feature(StrEnum):

@@ -77,7 +77,7 @@ def as_process(
     assert not volumes
 
     def moved(word: str) -> str:
-        word = word.replace(f"0.0.0.0:{SERVE_PORT}", f"127.0.0.1:{port}")
+        word = word.replace(f":{SERVE_PORT}", f"127.0.0.1:{port}")
         return f"{root}{word}" if word.startswith("/") else word
 
     env = {"PATH": str(PROGRAMS)}

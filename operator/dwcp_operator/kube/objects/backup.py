@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import (
+    ALL_FAMILIES,
     MANAGER,
     ORIGIN_PORT,
     SERVE_PORT,
@@ -129,7 +130,7 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     assert source is not None, "a cluster that begins from a backup"
     arguments = [
         *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),
-        *("--genesis", source.genesis_hash, "--listen", f"0.0.0.0:{SERVE_PORT}"),
+        *("--genesis", source.genesis_hash, "--listen", f":{SERVE_PORT}"),
         f"--origin-port={ORIGIN_PORT}",
     ]
     if source.time is not None:
@@ -156,6 +157,7 @@ def restore_service(subject: Subject) -> Object:
         "kind": "Service",
         "metadata": subject.metadata(subject.restore_name),
         "spec": {
+            **ALL_FAMILIES,
             "selector": {RESTORE_LABEL: subject.name},
             "ports": [{"name": "serve", "port": SERVE_PORT, "targetPort": "serve"}],
         },

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject
 from dwcp_operator.kube.objects.pod import (
     PodSettings,
     anti_affinity,
@@ -41,7 +41,7 @@ def names(subject: Subject) -> tuple[str, ...]:
         service,
         f"{service}.{namespace}",
         f"{service}.{namespace}.svc",
-        f"{service}.{namespace}.svc.cluster.local",
+        f"{service}.{namespace}.svc.{subject.domain}",
         "localhost",
     )
 
@@ -63,7 +63,12 @@ def service(subject: Subject) -> Object:
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": subject.metadata(subject.gateway_name),
-        "spec": {"type": "ClusterIP", "selector": selector(subject), "ports": ports},
+        "spec": {
+            "type": "ClusterIP",
+            **ALL_FAMILIES,
+            "selector": selector(subject),
+            "ports": ports,
+        },
     }
 
 
@@ -184,8 +189,8 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
 def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
     arguments = [
         *("--data", _DATA),
-        *("--listen", f"0.0.0.0:{PORT}"),
-        *("--probes", f"0.0.0.0:{PROBES_PORT}"),
+        *("--listen", f":{PORT}"),
+        *("--probes", f":{PROBES_PORT}"),
         *("--advertise", endpoint(subject)),
         *("--tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),

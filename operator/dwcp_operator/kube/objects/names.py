@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
+from dwcp_runtime.addresses import join_address
 
 Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""
@@ -18,6 +19,9 @@ CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
 ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
+DEFAULT_DOMAIN: Final = "cluster.local"
+ALL_FAMILIES: Final = {"ipFamilyPolicy": "PreferDualStack"}
+"""In a Service's spec: an address in each IP family that Kubernetes has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,13 +29,14 @@ class Subject:
     """The cluster that objects are built for. `uid` is the UID of its resource.
 
     `present` are the members in the newest epoch record, or None if there is no record yet.
-    `joining` are the future members.
+    `joining` are the future members. `domain` is the DNS domain of Kubernetes.
     """
 
     cluster: DWCPCluster
     uid: str
     present: tuple[str, ...] | None = None
     joining: tuple[str, ...] = ()
+    domain: str = DEFAULT_DOMAIN
 
     @property
     def name(self) -> str:
@@ -164,7 +169,7 @@ class Subject:
 
     def url(self, host: str) -> str:
         """The client API at a name or address."""
-        return f"{'https' if self.speaks_tls else 'http'}://{host}:{CLIENT_PORT}"
+        return f"{'https' if self.speaks_tls else 'http'}://{join_address(host, CLIENT_PORT)}"
 
     def client_url(self, member: str) -> str:
         """The member's client API, as records name it."""

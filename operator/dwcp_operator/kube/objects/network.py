@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import ALL_FAMILIES, CLIENT_PORT, PEER_PORT, Object, Subject
 
 _PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": "client"},)
 
@@ -19,6 +19,7 @@ def members_service(subject: Subject) -> Object:
         "metadata": subject.metadata(subject.members_service),
         "spec": {
             "clusterIP": "None",
+            **ALL_FAMILIES,
             "publishNotReadyAddresses": True,
             "selector": subject.selector,
             "ports": ports,
@@ -32,7 +33,12 @@ def client_service(subject: Subject) -> Object:
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": subject.metadata(subject.client_service),
-        "spec": {"type": "ClusterIP", "selector": subject.selector, "ports": list(_PORTS)},
+        "spec": {
+            "type": "ClusterIP",
+            **ALL_FAMILIES,
+            "selector": subject.selector,
+            "ports": list(_PORTS),
+        },
     }
 
 

@@ -150,8 +150,8 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
         *("--name", member),
         *("--cluster", subject.name),
         *("--namespace", subject.namespace),
-        *("--client-listen", f"0.0.0.0:{CLIENT_PORT}"),
-        *("--peer-listen", f"0.0.0.0:{PEER_PORT}"),
+        *("--client-listen", f":{CLIENT_PORT}"),
+        *("--peer-listen", f":{PEER_PORT}"),
     ]
     if subject.cluster.spec.restore is not None and member not in subject.joining:
         arguments += ["--restore", subject.restore_url]

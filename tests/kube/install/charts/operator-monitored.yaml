@@ -162,6 +162,7 @@ metadata:
     app.kubernetes.io/name: dwcp-console
     app.kubernetes.io/instance: trial
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: dwcp-console
     app.kubernetes.io/instance: trial
@@ -185,6 +186,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: "dwcp-operator-0.1.0"
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: dwcp-operator
     app.kubernetes.io/instance: trial

@@ -167,6 +167,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: "dwcp-operator-0.1.0"
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector:
     app.kubernetes.io/name: dwcp-operator
     app.kubernetes.io/instance: trial
