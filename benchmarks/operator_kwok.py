@@ -39,6 +39,7 @@ from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.process.dispatcher import Dispatcher
 from dwcp_operator.kube.process.watch import Wakes, watch
 from dwcp_operator.kube.writer import Writer
+from dwcp_replica.node.temporary_certificate import temporary_context
 from support.sandbox import binaries, bring_up, teardown
 from support.sandbox.cluster import Sandbox
 from support.sandbox.host import packages
@@ -122,7 +123,8 @@ async def be_signer() -> None:
         app.router.add_route("*", "/{path:.*}", signer.answer)
         runner = web.AppRunner(app, access_log=None)
         await runner.setup()
-        await web.TCPSite(runner, "0.0.0.0", CLIENT_PORT).start()
+        tls = temporary_context("member")
+        await web.TCPSite(runner, "0.0.0.0", CLIENT_PORT, ssl_context=tls).start()
         print("up", flush=True)
         await signer.follow()
 

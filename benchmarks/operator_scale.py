@@ -52,6 +52,7 @@ from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.process.dispatcher import Dispatcher
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import RequestResult
+from dwcp_replica.node.temporary_certificate import temporary_context
 from support.kube.apiserver import ApiServer, now
 
 API_PORT = 7419
@@ -190,15 +191,15 @@ class World:
 
 async def be_world() -> None:
     world = World()
-    for handler, host, port in (
-        (world.api, "127.0.0.1", API_PORT),
-        (world.member, "0.0.0.0", CLIENT_PORT),
+    for handler, host, port, tls in (
+        (world.api, "127.0.0.1", API_PORT, None),
+        (world.member, "0.0.0.0", CLIENT_PORT, temporary_context("member")),
     ):
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", handler)
         runner = web.AppRunner(app, access_log=None)
         await runner.setup()
-        await web.TCPSite(runner, host, port).start()
+        await web.TCPSite(runner, host, port, ssl_context=tls).start()
     print("up", flush=True)
     await asyncio.Event().wait()
 

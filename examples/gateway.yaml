@@ -7,6 +7,5 @@ kind: DWCPCluster
 metadata:
   name: team
 spec:
-  tls: {}
   gateway:
     replicas: 2

@@ -45,8 +45,13 @@ class Platform(Protocol):
 
     # --- members ---------------------------------------------------------------------------------
 
-    def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
-        """Set the members of the newest epoch record (None if there is none), and those joining."""
+    def set_members(
+        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+    ) -> None:
+        """Set the members of the newest epoch record (None if there is none), and those joining.
+
+        `plain` are the members that the record names with http:// addresses.
+        """
 
     def member(self, name: str) -> MemberObserved:
         """The member's volume and process."""

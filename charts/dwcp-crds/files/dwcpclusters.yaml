@@ -625,9 +625,10 @@ spec:
                 x-kubernetes-list-map-keys:
                 - client
               tls:
-                description: TLS for clients of the members. If absent, requests and answers are signed
-                  but not encrypted. Without secretName, members use their own certificates, which clients
-                  verify against the genesis. Local clusters always do this.
+                description: 'TLS for clients of the members. New members always use TLS: without secretName,
+                  with their own certificates, which clients verify against the epoch records. If this
+                  is set, even to {}, members that an earlier operator created without TLS are replaced
+                  one at a time.'
                 type: object
                 properties:
                   secretName:
@@ -1025,9 +1026,10 @@ spec:
               message: 'spec.fastReads cannot be changed: it is part of the cluster''s genesis; create
                 a new cluster instead'
               reason: FieldValueForbidden
-            - rule: has(self.tls) == has(oldSelf.tls) && (!has(self.tls) || self.tls == oldSelf.tls)
-              message: 'spec.tls cannot be changed: the members'' addresses in the genesis say whether
-                they speak TLS'
+            - rule: (has(self.tls) && has(self.tls.secretName)) == (has(oldSelf.tls) && has(oldSelf.tls.secretName))
+                && (!(has(self.tls) && has(self.tls.secretName)) || self.tls.secretName == oldSelf.tls.secretName)
+              message: 'spec.tls.secretName cannot be changed: running clients would refuse the members''
+                new certificates'
               reason: FieldValueForbidden
             - rule: has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) || self.bootstrap
                 == oldSelf.bootstrap)
@@ -1671,7 +1673,7 @@ spec:
                 - name
               conditions:
                 description: Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled,
-                  ZonesSpread, StoreFull.
+                  ZonesSpread, StoreFull, Encrypted.
                 type: array
                 default: []
                 items:
@@ -1697,6 +1699,7 @@ spec:
                       - ModeSettled
                       - ZonesSpread
                       - StoreFull
+                      - Encrypted
                     status:
                       description: Whether the condition is true.
                       type: string

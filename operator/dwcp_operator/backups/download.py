@@ -159,6 +159,8 @@ async def members_of(
     random.shuffle(claims)
     members = [member for member, _ in sorted(claims, key=lambda one: one[1] < 0)]
     names = {member.name for member in members}
-    members += [member for member in chain.genesis.members if member.name not in names]
+    # Anybody could answer at a former member's http:// address, and would get the permit.
+    former = (member for member in chain.genesis.members if member.name not in names)
+    members += [member for member in former if member.client.startswith("https://")]
     indexes = sorted((index for _, index in claims), reverse=True)
     return members, indexes[liars(len(claims), record.trust)]

@@ -97,13 +97,17 @@ class Genesis:
         used |= set(known.used) if known is not None else set()
         # Members can withhold newer records. Planning from an older one would start or remove the
         # wrong replicas, so `is_current` blocks changes until we have caught up.
-        if known is not None and known.epoch > record.epoch:
-            return Membership(known.epoch, known.names, frozenset(used), is_current=False)
+        if status is not None and known is not None and known.epoch > record.epoch:
+            plain = tuple(m.name for m in status.members if m.endpoint.startswith("http://"))
+            return Membership(
+                known.epoch, known.names, frozenset(used), is_current=False, plain=plain
+            )
         return Membership(
             record.epoch,
             tuple(m.name for m in record.members),
             frozenset(used),
             old_keys=old_keys(self.chain, known, self.chain.current),
+            plain=tuple(m.name for m in record.members if m.client.startswith("http://")),
         )
 
     def admin_key(self) -> Ed25519Signer:

@@ -191,7 +191,7 @@ class Reconciler:
         else:
             asked = status.membership.joining if status and status.membership else ()
             joining = tuple(name for name in asked if name not in known.used)
-            self._platform.set_members(known.members, joining)
+            self._platform.set_members(known.members, joining, known.plain)
         self._read_at, self._stale = began, False
         return True
 

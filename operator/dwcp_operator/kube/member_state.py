@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, TypedDict
 
 from dwcp_operator.kube.api import CLAIM, POD
-from dwcp_operator.kube.objects.pod import SPEC_HASH
+from dwcp_operator.kube.objects.pod import SPEC_HASH, scheme_of
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.resource.rules import size_bytes
@@ -88,12 +88,15 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
     running = pod is not None and not is_terminating(pod) and not has_ended(pod)
     must_wait = (POD.kind, name) in snapshot.taken or is_terminating(pod) or is_terminating(claim)
     age_ms = partial(ages.age_ms, name)
+    scheme = snapshot.subject.scheme(name)
     lost = claim is None or (is_terminating(claim) and begun)
     return MemberObserved(
         name=name,
         volume=Volume.ABSENT if lost else Volume.PRESENT,
         running=running,
         endpoint=snapshot.subject.client_url(name),
+        # Without a genesis, no record says yet what is right.
+        wrong_scheme=begun and pod is not None and scheme_of(pod) != scheme,
         attempts=1 if must_wait else 0,
         zone=_zone(snapshot, name, pod),
         node=(pod or {}).get("spec", {}).get("nodeName"),

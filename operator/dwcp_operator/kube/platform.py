@@ -42,8 +42,8 @@ from dwcp_operator.kube.member_state import (
     termination_message,
 )
 from dwcp_operator.kube.objects import backup, disruption, genesis, network, secrets, storage
-from dwcp_operator.kube.objects.names import ORIGIN_PORT, PEER_PORT, Object, Subject
-from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod
+from dwcp_operator.kube.objects.names import CLIENT_PORT, ORIGIN_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import Writer
@@ -247,9 +247,11 @@ class KubePlatform:
 
     # --- members ---------------------------------------------------------------------------------
 
-    def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
+    def set_members(
+        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+    ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        subject = replace(self._subject, present=members, joining=joining)
+        subject = replace(self._subject, present=members, joining=joining, plain=frozenset(plain))
         self._remember(replace(self._current, subject=subject))
 
     def member(self, name: str) -> MemberObserved:
@@ -259,12 +261,12 @@ class KubePlatform:
     def contact(self, name: str) -> MemberContact:
         """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""
         subject = self._subject
-        ip = (self._current.find(POD, name) or {}).get("status", {}).get("podIP")
+        running = self._current.find(POD, name)
         token = self._current.find(SECRET, subject.token_secret(name))
         return MemberContact(
             peer_address=f"{subject.host(name)}:{PEER_PORT}",
             client_url=subject.client_url(name),
-            current_url=subject.url(ip) if ip else None,
+            current_url=None if running is None else _url(running, scheme_of(running), CLIENT_PORT),
             token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
         )
 
@@ -510,6 +512,12 @@ class KubePlatform:
         server_pod = self._current.find(POD, self._subject.restore_name)
         if server_pod is not None and not is_terminating(server_pod):
             await self._writer.delete(server_pod)
+
+
+def _url(running: Object, scheme: str, port: int) -> str | None:
+    """A port of this Pod, or None if the Pod has no address yet."""
+    ip = running.get("status", {}).get("podIP")
+    return f"{scheme}://{join_address(ip, port)}" if ip else None
 
 
 def _storage_size(snapshot: Snapshot) -> str | None:

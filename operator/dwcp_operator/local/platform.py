@@ -180,8 +180,11 @@ class LocalPlatform:
 
     # --- members ---------------------------------------------------------------------------------
 
-    def set_members(self, members: tuple[str, ...] | None, joining: tuple[str, ...]) -> None:
+    def set_members(
+        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+    ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
+        del plain  # local members have always used TLS
         self._members, self._joining = members, joining
 
     def _everyone(self) -> tuple[str, ...]:

@@ -3,8 +3,8 @@
 A member leaves at once if its volume or log is lost, if it is proven to lie, or if the user asks.
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
 quorum of the others: without one, a failed member cannot be distinguished from one that is only
-unreachable. If all are healthy, members whose volumes have the wrong StorageClass are replaced one
-by one. If there are to be fewer members, those that do not vote leave first, then the newest.
+unreachable. If all are healthy, members that have the wrong StorageClass or lack TLS are replaced
+one by one. If there are to be fewer members, those that do not vote leave first, then the newest.
 
 A member that fails while a new revision is rolled out stays: its successor would fail too.
 """
@@ -32,6 +32,7 @@ class DepartureReason(StrEnum):
     REQUESTED = "its removal was requested"
     FAILING = "it has not voted, or has lagged, for longer than spec.replaceAfter"
     STORAGE_CLASS = "its volume is of another StorageClass"
+    NO_TLS = "it serves clients without TLS"
     FEWER = "the cluster is scaling down"
 
 
@@ -82,7 +83,7 @@ def leaving(
             is_caught_up_voter(m, agreed, good) and m.steady_for_ms >= pause_ms for m in members
         )
         if (steady and desired.rolling.settled) or observed.joining:
-            reasons |= _misplaced(desired, members, agreed)
+            reasons |= _outdated(desired, observed, members, agreed)
     return reasons
 
 
@@ -93,11 +94,13 @@ def _has_failed(desired: Desired, member: MemberObserved) -> bool:
     return desired.rolling.settled or not member.running
 
 
-def _misplaced(
-    desired: Desired, members: list[MemberObserved], agreed: Agreement
+def _outdated(
+    desired: Desired, observed: Observed, members: list[MemberObserved], agreed: Agreement
 ) -> dict[str, DepartureReason]:
-    """A member whose volume has the wrong StorageClass; the primary comes last."""
-    wanted = desired.storage_class
+    """One member that differs from the spec in a way that no restart changes; the primary last."""
+    wanted, known = desired.storage_class, observed.membership
     other = [m.name for m in members if wanted and m.storage_class not in (None, wanted)]
-    other.sort(key=lambda name: name == agreed.primary)
-    return dict.fromkeys(other[:1], DepartureReason.STORAGE_CLASS)
+    reasons = dict.fromkeys(other, DepartureReason.STORAGE_CLASS)
+    if desired.require_tls and known is not None:
+        reasons |= dict.fromkeys(known.plain, DepartureReason.NO_TLS)
+    return dict(sorted(reasons.items(), key=lambda one: one[0] == agreed.primary)[:1])

@@ -70,6 +70,7 @@ class Desired:
     - `members`, `count`: the current members, and the desired number (0 if unknown).
     - `replace_after_ms`: replace a member that has been failing for this long; 0 for never.
     - `storage_class`: a member whose volume has a different class is replaced.
+    - `require_tls`: a member that serves clients without TLS is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
@@ -88,6 +89,7 @@ class Desired:
     count: int = 0
     replace_after_ms: int = 0
     storage_class: str | None = None
+    require_tls: bool = False
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     mode: ModeRule = ModeRule()
@@ -100,6 +102,7 @@ class Membership:
 
     `used` are the names in any record, which are never reused. `is_current` is false if the members
     come only from the status. `old_keys` are the members whose identity key must be rotated.
+    `plain` are the members that serve clients without TLS.
     """
 
     epoch: int
@@ -107,6 +110,7 @@ class Membership:
     used: frozenset[str]
     is_current: bool = True
     old_keys: tuple[str, ...] = ()
+    plain: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +216,7 @@ class MemberObserved:
     - `serving`: the platform considers it ready, whatever the member reports.
     - `unready_for_ms`, `steady_for_ms`: how long the platform has found it unready, or ready.
     - `needs_restart`: its volume has grown, but the new size needs a restart.
+    - `wrong_scheme`: it serves http and its record says https, or the reverse.
     - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
     - `storage_class`, `zone`, `node`: None if unknown.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
@@ -232,6 +237,7 @@ class MemberObserved:
     unready_for_ms: int = 0
     steady_for_ms: int = 0
     needs_restart: bool = False
+    wrong_scheme: bool = False
     volume_bytes: int = 0
     growing: bool = False
     storage_class: str | None = None

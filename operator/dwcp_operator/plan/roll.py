@@ -72,7 +72,8 @@ def _next(
         return RollMember(idle[0])
     if recently_ready:
         return WaitFor(WaitReason.ROLLED, recently_ready)
-    if desired.rolling.opens_in_ms > 0:
+    # Clients cannot reach a member with the wrong scheme, so that repair does not wait.
+    if desired.rolling.opens_in_ms > 0 and not any(m.wrong_scheme for m in outdated):
         return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(names, key=lambda name: (name in good, name == agreed.primary, names.index(name)))
@@ -91,7 +92,8 @@ def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tu
 
 def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
     known = member.running and member.revision != ""
-    return known and (member.revision != desired.revision or member.needs_restart)
+    differs = member.revision != desired.revision or member.wrong_scheme
+    return known and (differs or member.needs_restart)
 
 
 def _is_returning(member: MemberObserved, agreed: Agreement) -> bool:

@@ -86,6 +86,7 @@ ConditionType = Literal[
     "ModeSettled",
     "ZonesSpread",
     "StoreFull",
+    "Encrypted",
 ]
 
 
@@ -251,9 +252,9 @@ class ClusterSpec(Model):
     """What each client may do. A client without an entry may do everything. If the field is absent,
     the rights that administrators set through a client are kept."""
     tls: Tls | None = None
-    """TLS for clients of the members. If absent, requests and answers are signed but not encrypted.
-    Without secretName, members use their own certificates, which clients verify against the
-    genesis. Local clusters always do this."""
+    """TLS for clients of the members. New members always use TLS: without secretName, with their
+    own certificates, which clients verify against the epoch records. If this is set, even to {},
+    members that an earlier operator created without TLS are replaced one at a time."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None
@@ -510,7 +511,7 @@ class ClusterStatus(Model):
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
     """Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled, ZonesSpread,
-    StoreFull."""
+    StoreFull, Encrypted."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""

@@ -408,9 +408,16 @@ def _allowed(
 
 
 def _unchanged(path: tuple[str, ...]) -> str:
-    """True when the field is absent on both sides or equal on both; parents have defaults."""
+    """True when the field is absent on both sides or equal on both."""
     new, old = ".".join(("self", *path)), ".".join(("oldSelf", *path))
-    return f"has({new}) == has({old}) && (!has({new}) || {new} == {old})"
+    has_new, has_old = (_has(root, path) for root in ("self", "oldSelf"))
+    return f"{has_new} == {has_old} && (!{has_new} || {new} == {old})"
+
+
+def _has(root: str, path: tuple[str, ...]) -> str:
+    """True when the field and all its parents are present."""
+    tests = [f"has({'.'.join((root, *path[: depth + 1]))})" for depth in range(len(path))]
+    return tests[0] if len(tests) == 1 else f"({' && '.join(tests)})"
 
 
 if __name__ == "__main__":

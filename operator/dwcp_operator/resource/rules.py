@@ -255,7 +255,7 @@ _IN_GENESIS: Final = "it is part of the cluster's genesis; create a new cluster 
 FIXED: Final = (
     Fixed(("trust",), _IN_GENESIS),
     Fixed(("fastReads",), _IN_GENESIS),
-    Fixed(("tls",), "the members' addresses in the genesis say whether they speak TLS"),
+    Fixed(("tls", "secretName"), "running clients would refuse the members' new certificates"),
     Fixed(("bootstrap",), "it is read once, when the cluster is created"),
 )
 

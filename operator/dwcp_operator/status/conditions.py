@@ -78,6 +78,8 @@ class Reason(StrEnum):
     NEARLY_FULL = "NearlyFull"
     NO_SPACE = "NoSpace"
     DISK_LOW = "DiskLow"
+    ALL_USE_TLS = "AllMembersUseTls"
+    PLAIN_TEXT = "PlainText"
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +184,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "ModeSettled", _mode_settled(seen)
     yield "ZonesSpread", _zones_spread(seen)
     yield "StoreFull", _store_full(seen)
+    yield "Encrypted", _encrypted(seen)
 
 
 def _available(seen: Situation) -> Verdict:
@@ -411,6 +414,20 @@ def _store_full(seen: Situation) -> Verdict:
     if low:
         return "False", Reason.DISK_LOW, on_disks
     return "False", Reason.HAS_SPACE, f"the data takes less than {share}"
+
+
+def _encrypted(seen: Situation) -> Verdict:
+    known = seen.observed.membership
+    if known is None:
+        return "Unknown", Reason.BOOTSTRAPPING, "no epoch record names the members' addresses yet"
+    if not known.plain:
+        return "True", Reason.ALL_USE_TLS, "clients reach every member over TLS"
+    remedy = "they will be replaced" if seen.desired.require_tls else "set spec.tls to {}"
+    return (
+        "False",
+        Reason.PLAIN_TEXT,
+        f"clients reach {', '.join(known.plain)} without TLS: {remedy}",
+    )
 
 
 def _zones_spread(seen: Situation) -> Verdict:

@@ -22,6 +22,7 @@ def test_a_backup_taken_under_load_restores_into_a_new_cluster(
     source = make("source")
     claim(sandbox, namespace)
     source.wait_all_ready()
+    assert source.schemes() == {f"source-{i}": {"https"} for i in range(4)}, "TLS by default"
     source.start_client(image)
     source.put("before", "backup")
     with Load(source) as load:

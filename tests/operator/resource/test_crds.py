@@ -123,7 +123,8 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
     texts = [r["rule"] for r in spec_schema()["x-kubernetes-validations"]]
     for fixed in rules.FIXED:
         path = ".".join(fixed.path)
-        assert any(f"has(self.{path}) == has(oldSelf.{path})" in text for text in texts)
+        assert any(f"has(oldSelf.{path})" in text and f"self.{path} ==" in text for text in texts)
+    assert any("(has(oldSelf.tls) && has(oldSelf.tls.secretName))" in text for text in texts)
     for path, node in nodes(crds.schema()):
         if path not in ("", ".spec"):
             for rule in node.get("x-kubernetes-validations", []):

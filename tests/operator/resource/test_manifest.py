@@ -233,7 +233,6 @@ def test_the_quickstart_is_valid() -> None:
 def test_the_example_with_gateways_is_valid() -> None:
     spec = load_manifest(Path(__file__).parents[3] / "examples" / "gateway.yaml").spec
     assert spec.gateway is not None
-    assert spec.tls is not None
 
 
 def test_an_unknown_field_in_a_list_is_compared_with_the_fields_of_its_entries() -> None:

@@ -93,6 +93,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "ModeSettled": ("True", "ModeAgreed"),
         "ZonesSpread": ("Unknown", "ZonesUnknown"),
         "StoreFull": ("False", "HasSpace"),
+        "Encrypted": ("Unknown", "Bootstrapping"),
     }
 
 

@@ -15,7 +15,7 @@ from support.sandbox import bring_up, teardown
 from support.sandbox.cluster import Sandbox
 from support.sandbox.host import packages
 from support.sandbox.images import Images, file_name
-from support.sandbox.shell import step
+from support.sandbox.shell import SandboxError, step
 
 ROOT = Path(__file__).resolve().parents[3]
 SYSTEM = "dwcp-system"
@@ -30,6 +30,7 @@ HEALTHY = {
     "ByzantineFault": "False",
     "ModeSettled": "True",
     "StoreFull": "False",
+    "Encrypted": "True",
 }
 
 
@@ -234,6 +235,19 @@ class Cluster:
             name: (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"])
             for name, pod in self.pods().items()
         }
+
+    def schemes(self) -> dict[str, set[str]]:
+        """The schemes with which each member's client port answers."""
+
+        def answers(pod: str, scheme: str) -> bool:
+            path = f"/api/v1/namespaces/{self.namespace}/pods/{scheme}:{pod}:7420/proxy/healthz"
+            try:
+                self.sandbox.kubectl("get", f"--raw={path}")
+            except SandboxError:
+                return False
+            return True
+
+        return {pod: {s for s in ("http", "https") if answers(pod, s)} for pod in self.pods()}
 
     def events(self) -> list[str]:
         """The reasons of the Events on this resource, in order."""

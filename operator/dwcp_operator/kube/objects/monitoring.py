@@ -94,8 +94,16 @@ def gateway_monitor(subject: Subject) -> Object:
 def _endpoint(subject: Subject) -> Object:
     """The scrape endpoint. A member's self-signed certificate is not verified."""
     endpoint: Object = {"port": "client", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    if subject.speaks_tls:
-        endpoint |= {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}
+    endpoint |= {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}
+    if subject.plain:
+        rule = {
+            "action": "replace",
+            "sourceLabels": ["__meta_kubernetes_pod_name"],
+            "regex": "|".join(sorted(subject.plain)),
+            "targetLabel": "__scheme__",
+            "replacement": "http",
+        }
+        endpoint["relabelings"] = [rule]
     return endpoint
 
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
-from dwcp_runtime.addresses import join_address
 
 Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""
@@ -29,7 +28,8 @@ class Subject:
     """The cluster that objects are built for. `uid` is the UID of its resource.
 
     `present` are the members in the newest epoch record, or None if there is no record yet.
-    `joining` are the future members. `domain` is the DNS domain of Kubernetes.
+    `joining` are the future members. `domain` is the DNS domain of Kubernetes. `plain` are the
+    members whose records have http:// addresses, because an earlier operator created them.
     """
 
     cluster: DWCPCluster
@@ -37,6 +37,7 @@ class Subject:
     present: tuple[str, ...] | None = None
     joining: tuple[str, ...] = ()
     domain: str = DEFAULT_DOMAIN
+    plain: frozenset[str] = frozenset()
 
     @property
     def name(self) -> str:
@@ -157,23 +158,18 @@ class Subject:
         return f"{member}.{self.members_service}.{self.namespace}.svc"
 
     @property
-    def speaks_tls(self) -> bool:
-        """Whether the members' client port speaks TLS."""
-        return self.cluster.spec.tls is not None
-
-    @property
     def tls_secret(self) -> str | None:
-        """The user's Secret with the certificate of that port, if there is one."""
+        """The user's Secret with the certificate of the client port, if there is one."""
         tls = self.cluster.spec.tls
         return None if tls is None else tls.secret_name
 
-    def url(self, host: str) -> str:
-        """The client API at a name or address."""
-        return f"{'https' if self.speaks_tls else 'http'}://{join_address(host, CLIENT_PORT)}"
+    def scheme(self, member: str) -> str:
+        """The scheme of the member's client API. Every new member gets https."""
+        return "http" if member in self.plain else "https"
 
     def client_url(self, member: str) -> str:
         """The member's client API, as records name it."""
-        return self.url(self.host(member))
+        return f"{self.scheme(member)}://{self.host(member)}:{CLIENT_PORT}"
 
     # --- metadata --------------------------------------------------------------------------
 

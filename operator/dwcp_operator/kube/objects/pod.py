@@ -81,6 +81,12 @@ def mounts_token(pod: Mapping[str, Any]) -> bool:
     return any(v.get("name") == _TOKEN_KEY for v in pod["spec"].get("volumes", ()))
 
 
+def scheme_of(pod: Mapping[str, Any]) -> str:
+    """The scheme that the member in this Pod serves on its client port."""
+    replica = next(c for c in pod["spec"]["containers"] if c["name"] == CONTAINER)
+    return "https" if any(word.startswith("--client-tls") for word in replica["args"]) else "http"
+
+
 def environment(variables: Mapping[str, str]) -> list[Object]:
     """The `env` of a container."""
     return [{"name": name, "value": value} for name, value in variables.items()]
@@ -121,6 +127,7 @@ def _container(
     if subject.tls_secret is not None:
         mounts.append({"name": _TLS, "mountPath": _TLS_DIRECTORY, "readOnly": True})
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
+    scheme = subject.scheme(member)
     return {
         "name": CONTAINER,
         **settings.image_fields(template.image),
@@ -137,9 +144,9 @@ def _container(
         ],
         "resources": _resources(template),
         "securityContext": container_security(),
-        "startupProbe": _probe(subject, "/healthz", period_s=1, failures=120),
-        "livenessProbe": _probe(subject, "/healthz", period_s=10, failures=6),
-        "readinessProbe": _probe(subject, "/readyz", period_s=2, failures=2),
+        "startupProbe": _probe(scheme, "/healthz", period_s=1, failures=120),
+        "livenessProbe": _probe(scheme, "/healthz", period_s=10, failures=6),
+        "readinessProbe": _probe(scheme, "/readyz", period_s=2, failures=2),
         "volumeMounts": mounts,
     }
 
@@ -157,7 +164,7 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
         arguments += ["--restore", subject.restore_url]
     if with_token:
         arguments += ["--token-file", f"{_TOKEN_DIRECTORY}/{_TOKEN_KEY}"]
-    return arguments + _tls(subject)
+    return arguments + _tls(subject, member)
 
 
 def _place(subject: Subject, member: str) -> tuple[int, int]:
@@ -166,20 +173,21 @@ def _place(subject: Subject, member: str) -> tuple[int, int]:
     return members.index(member) if member in members else len(members), len(members)
 
 
-def _tls(subject: Subject) -> list[str]:
+def _tls(subject: Subject, member: str) -> list[str]:
     """The certificate of the client port: the member's own, or the user's."""
+    if member in subject.plain:
+        return []
     if subject.tls_secret is None:
-        return ["--client-tls"] if subject.speaks_tls else []
+        return ["--client-tls"]
     return [
         *("--client-tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--client-tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]
 
 
-def _probe(subject: Subject, path: str, *, period_s: int, failures: int) -> Object:
-    scheme = {"scheme": "HTTPS"} if subject.speaks_tls else {}
+def _probe(scheme: str, path: str, *, period_s: int, failures: int) -> Object:
     return {
-        "httpGet": {"path": path, "port": "client", **scheme},
+        "httpGet": {"path": path, "port": "client", "scheme": scheme.upper()},
         "periodSeconds": period_s,
         "timeoutSeconds": min(5, 2 * period_s),
         "failureThreshold": failures,

@@ -171,7 +171,7 @@ def test_resources_and_image_of_the_spec_override_the_defaults() -> None:
     assert container(pod_of())["resources"]["requests"]
 
 
-def test_the_client_port_speaks_tls_where_the_resource_says_so() -> None:
+def test_the_client_port_speaks_tls_by_default() -> None:
     def of(**spec: Any) -> tuple[list[str], str, list[str]]:
         body = pod_of(**spec)
         replica = container(body)
@@ -180,8 +180,6 @@ def test_the_client_port_speaks_tls_where_the_resource_says_so() -> None:
         return replica["args"], scheme, [v["name"] for v in body["spec"]["volumes"]]
 
     arguments, scheme, volumes = of()
-    assert (any("tls" in a for a in arguments), scheme, "tls" in volumes) == (False, "HTTP", False)
-    arguments, scheme, volumes = of(tls={})
     assert ("--client-tls" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", False)
     arguments, scheme, volumes = of(tls={"secretName": "mine"})
     assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", True)
