@@ -116,7 +116,7 @@ docs: setup-dev ## build the documentation site into build/site
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
-release: setup ## build the wheels, image, charts, OLM bundle, SBOM, notes and checksums into dist
+release: setup ## build the wheels, image, charts, manifest, OLM bundle, SBOM, notes and checksums into dist
 	@$(BIN)/python -m tools.release $(or $(IMAGE),dwcp)
 
 reference: setup-dev ## write the reference pages for commands, metrics and errors
@@ -124,9 +124,9 @@ reference: setup-dev ## write the reference pages for commands, metrics and erro
 
 generate: reference ## regenerate CRDs, reference pages, traces and latency tables
 	@$(BIN)/python -m dwcp_operator.resource.crds > crds/dwcpclusters.yaml
-	@cp crds/dwcpclusters.yaml charts/dwcp-crds/files/dwcpclusters.yaml
+	@cp crds/dwcpclusters.yaml charts/dwcp-operator/files/dwcpclusters.yaml
 	@$(BIN)/python -m dwcp_operator.resource.crds backups > crds/dwcpbackups.yaml
-	@cp crds/dwcpbackups.yaml charts/dwcp-crds/files/dwcpbackups.yaml
+	@cp crds/dwcpbackups.yaml charts/dwcp-operator/files/dwcpbackups.yaml
 	@$(BIN)/python -m dwcp_operator.resource.reference backups > docs/reference/dwcpbackup.md
 	@$(BIN)/python -m dwcp_operator.resource.values_schema > charts/dwcp-cluster/values.schema.json
 	@$(BIN)/python -m dwcp_operator.resource.reference > docs/reference/dwcpcluster.md

@@ -13,7 +13,6 @@ spec:
   automountServiceAccountToken: false
   securityContext:
     runAsNonRoot: true
-    runAsUser: 65532
     seccompProfile:
       type: RuntimeDefault
   containers:

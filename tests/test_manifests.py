@@ -14,7 +14,7 @@ import yaml
 
 from support.sandbox import binaries
 from support.sandbox.layout import default_cache
-from tools import olm
+from tools import manifest, olm
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(1800)]  # the first run builds Go programs
@@ -68,7 +68,8 @@ def kubeconform(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str
 
 def test_kubeconform_accepts_charts_and_examples(kubeconform: Callable[[str], str]) -> None:
     texts = [run("helm", "template", path.parent) for path in ROOT.glob("charts/*/Chart.yaml")]
-    texts.append(run("helm", "template", olm.CHART, "--set=namespaces={a,b}"))
+    texts.append(run("helm", "template", manifest.CHART, "--set=namespaces={a,b}"))
+    texts.append(manifest.manifest("registry.example/dwcp"))
     examples = (path.read_text() for path in ROOT.glob("examples/*.yaml"))
     texts += [text for text in examples if "apiVersion:" in text]
     assert kubeconform("\n---\n".join(texts)) == ""

@@ -33,7 +33,10 @@ NOT_RUN = {
     ],
     "how-to/kubernetes.md": [
         "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
+    ],
+    "how-to/install.md": [
         "skopeo copy",  # needs a registry
+        "kubectl apply -f dwcp-operator",  # kube/install/test_one_command.py applies this file
     ],
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own

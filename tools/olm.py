@@ -9,10 +9,9 @@ from typing import Any, Final
 
 import yaml
 
-from tools.commands import ROOT, run
+from tools.commands import ROOT
+from tools.manifest import CHART, NAME, chart_objects
 
-NAME: Final = "dwcp-operator"
-CHART: Final = ROOT / "charts" / NAME
 CRDS: Final = sorted(ROOT.glob("crds/*.yaml"))
 LABELS: Final = {
     "operators.operatorframework.io.bundle.mediatype.v1": "registry+v1",
@@ -92,13 +91,10 @@ def _owned(path: Path) -> dict[str, str]:
 
 def _installation(repository: str) -> dict[str, Any]:
     """Convert the chart's Deployment and roles. OLM decides in which namespaces they apply."""
-    rendered = run("helm", "template", NAME, CHART, f"--set-string=image.repository={repository}")
-    objects = [one for one in yaml.safe_load_all(rendered) if one]
+    objects = chart_objects(repository)
     rules = [rule for one in objects for rule in one.get("rules", ())]
     (deployment,) = (one["spec"] for one in objects if one["kind"] == "Deployment")
     pod = deployment["template"]
-    for label in ("app.kubernetes.io/managed-by", "helm.sh/chart"):
-        del pod["metadata"]["labels"][label]
     variables = {one["name"]: one for one in pod["spec"]["containers"][0]["env"]}
     targets = {"fieldPath": "metadata.annotations['olm.targetNamespaces']"}
     del variables["DWCP_NAMESPACES"]["value"]

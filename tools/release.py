@@ -19,6 +19,7 @@ import yaml
 
 from tools.commands import ROOT, run
 from tools.image import build_image
+from tools.manifest import manifest
 from tools.olm import write_bundle
 
 PROGRAMS: Final = ("helm", "buildah", "mmdebstrap")
@@ -113,6 +114,7 @@ def main() -> None:
         build_wheel(folder, CLIENT)
         run("helm", "lint", "--strict", *CHARTS)
         run("helm", "package", "--destination", folder, *CHARTS)
+        (folder / f"dwcp-operator-{version}.yaml").write_text(manifest(options.image))
         write_bundle(Path(temporary) / "bundle", options.image)
         shutil.make_archive(f"{folder}/dwcp-olm-bundle-{version}", "gztar", temporary, "bundle")
         print("building the image for amd64 and arm64; this takes a few minutes", flush=True)

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dwcp-cluster
-description: One DWCP cluster; needs the charts dwcp-crds and dwcp-operator.
+description: One DWCP cluster; needs the chart dwcp-operator.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dwcp-operator
-description: Runs DWCP clusters; install the chart dwcp-crds first.
+description: The operator that runs DWCP clusters, and its custom resource definitions.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -6,7 +6,16 @@ image:
   digest: ""
   # For the operator and the members. Default: the Kubernetes default.
   pullPolicy: ""
+# Secrets in the operator's namespace with credentials for the registry: [{name: NAME}]
 imagePullSecrets: []
+# Copy these credentials into each cluster's namespace, for its members, gateways and jobs. Anyone
+# who can read Secrets or create Pods there can read them.
+copyImagePullSecrets: true
+
+crds:
+  # Install and upgrade the CRDs. Turn this off if another release or another tool manages them.
+  # Helm never deletes them.
+  enabled: true
 
 # Number of operators. One is active, the others are on standby.
 replicas: 1

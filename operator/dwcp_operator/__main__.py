@@ -29,6 +29,12 @@ EXIT_REFUSED = 78
     help="Pull policy of members; by default Kubernetes decides.",
 )
 @click.option(
+    "--image-pull-secrets",
+    envvar="DWCP_IMAGE_PULL_SECRETS",
+    default="",
+    help="Comma-separated Secrets in the lease's namespace, to be copied for each cluster.",
+)
+@click.option(
     "--namespaces",
     envvar="DWCP_NAMESPACES",
     default="",
@@ -48,6 +54,7 @@ EXIT_REFUSED = 78
 def _command(
     image: str,
     image_pull_policy: str | None,
+    image_pull_secrets: str,
     namespaces: str,
     volume_access_mode: AccessMode,
     identity: str,
@@ -58,13 +65,15 @@ def _command(
     """Run the operator of DWCP clusters on Kubernetes."""
     configure_logging()
     logging.getLogger("kopf").setLevel(logging.WARNING)
+    pull_secrets = tuple(image_pull_secrets.replace(",", " ").split())
+    pod = PodSettings(image, image_pull_policy, pull_secrets, lease_namespace)
     options = Options(
         identity=identity,
         lease_namespace=lease_namespace,
         namespaces=tuple(n.strip() for n in namespaces.split(",") if n.strip()),
         http_host=http_host,
         http_port=http_port,
-        settings=Settings(PodSettings(image, image_pull_policy), volume_access_mode),
+        settings=Settings(pod, volume_access_mode),
     )
     return asyncio.run(run(options))
 

@@ -281,7 +281,6 @@ def _client_pod(name: str, member: dict[str, Any], secrets: Sequence[str]) -> di
             "terminationGracePeriodSeconds": 0,
             "securityContext": {
                 "runAsNonRoot": True,
-                "runAsUser": 65532,
                 "seccompProfile": {"type": "RuntimeDefault"},
             },
             "containers": [

@@ -29,6 +29,13 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 {{- end }}
 {{- end }}
 
+{{/* The names of the pull secrets that the operator copies, separated by commas. */}}
+{{- define "dwcp.copiedSecrets" -}}
+{{- if .Values.copyImagePullSecrets }}
+{{- range $index, $secret := .Values.imagePullSecrets }}{{ if $index }},{{ end }}{{ $secret.name }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* The minimal permissions that the operator needs in each managed namespace. */}}
 {{- define "dwcp.rules" -}}
 - apiGroups: [dwcp.dev]

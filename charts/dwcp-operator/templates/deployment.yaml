@@ -21,11 +21,9 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
+      # No user id: the image names one, and platforms such as OpenShift assign their own.
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       {{- with .Values.imagePullSecrets }}
@@ -56,6 +54,10 @@ spec:
             {{- with .Values.image.pullPolicy }}
             - name: DWCP_IMAGE_PULL_POLICY
               value: {{ . }}
+            {{- end }}
+            {{- with include "dwcp.copiedSecrets" . }}
+            - name: DWCP_IMAGE_PULL_SECRETS
+              value: {{ quote . }}
             {{- end }}
             - name: DWCP_NAMESPACES
               value: {{ join "," .Values.namespaces | quote }}

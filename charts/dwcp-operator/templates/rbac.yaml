@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "dwcp.labels" . | nindent 4 }}
 automountServiceAccountToken: false
 ---
-# The Lease for leader election.
+# In the operator's own namespace: the Lease for leader election, and the pull secrets that it copies.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -21,6 +21,12 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create]
+  {{- with include "dwcp.copiedSecrets" . }}
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: {{ splitList "," . | toJson }}
+    verbs: [get]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -51,6 +51,11 @@ class ApiError(ActionError):
         return self.status == 409
 
     @property
+    def is_refusal(self) -> bool:
+        """True when the request is forbidden or invalid, so that repeating it will not help."""
+        return self.status in (400, 403, 422)
+
+    @property
     def is_missing(self) -> bool:
         """True when there is no such object or kind."""
         return self.status == 404
@@ -92,6 +97,7 @@ LEASE: Final = Kind("coordination.k8s.io/v1", "Lease")
 POD_MONITOR: Final = Kind("monitoring.coreos.com/v1", "PodMonitor")
 PROMETHEUS_RULE: Final = Kind("monitoring.coreos.com/v1", "PrometheusRule")
 CERTIFICATE: Final = Kind("cert-manager.io/v1", "Certificate")
+OPENSHIFT_POLICY: Final = Kind("security.openshift.io/v1", "SecurityContextConstraints")
 CLUSTER: Final = Kind(API_VERSION, KIND)
 BACKUP: Final = Kind(API_VERSION, backups.KIND)
 

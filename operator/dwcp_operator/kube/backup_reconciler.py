@@ -177,12 +177,18 @@ class BackupReconciler:
             permit = _permit(admin_of(admin).key, bytes.fromhex(genesis))
             secret = await self._writer.create(build.permit(attempt, permit))
             try:
-                await self._writer.create(build.backup_pod(attempt, subject, self._settings.pod))
+                pod = build.backup_pod(attempt, subject, self._settings.pod)
+                await self._writer.create_pod(pod)
             except (ApiError, TakenError):
                 await self._writer.delete(secret)  # each retry would leave another one behind
                 raise
         except (StoreError, TakenError) as error:
             return str(error)
+        except ApiError as error:
+            if not error.is_refusal:
+                raise
+            # Each attempt has a new name. A new message would wake this loop again at once.
+            return str(error).replace(attempt.name, f"{self._name}-*")
         return None
 
     async def _write_status(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
-from dwcp_operator.errors import StoreError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret
@@ -16,6 +17,7 @@ from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
@@ -139,6 +141,7 @@ class Gateways:
         if is_new:
             note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(subject, EventReason.GATEWAY_MADE, note)
+        _require_admitted(snapshot)
 
     # --- certificates ----------------------------------------------------------------------------
 
@@ -171,6 +174,15 @@ class Gateways:
                 await self._writer.ensure(snapshot, secrets.certificate(subject, secret, renewal))
                 note = f"created a certificate: Secret {secret}"
                 await self._events.post(subject, EventReason.CERTIFICATE_MADE, note)
+
+
+def _require_admitted(snapshot: Snapshot) -> None:
+    """Raise ActionError if the API server refuses the Pods. Only their Deployment shows that."""
+    deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
+    for condition in deployment.get("status", {}).get("conditions", ()):
+        if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
+            refusal = re.sub(r'^pods "[^"]*" is', "the Pod is", condition.get("message", ""))
+            raise ActionError(with_advice(refusal, "spec.gateway.resources"))
 
 
 def _rotation_annotations(snapshot: Snapshot, clients: Iterable[str]) -> dict[str, str]:

@@ -30,7 +30,17 @@ from dwcp_operator.cluster_state import (
 )
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube import credentials
-from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, POD, SECRET, SERVICE, ApiError
+from dwcp_operator.kube.api import (
+    CLAIM,
+    CLUSTER,
+    CONFIG_MAP,
+    OPENSHIFT_POLICY,
+    POD,
+    SECRET,
+    SERVICE,
+    ApiError,
+    KubeApi,
+)
 from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import (
@@ -44,7 +54,9 @@ from dwcp_operator.kube.member_state import (
 from dwcp_operator.kube.objects import backup, disruption, genesis, network, secrets, storage
 from dwcp_operator.kube.objects.names import CLIENT_PORT, ORIGIN_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
+from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
+from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
@@ -71,6 +83,15 @@ class Settings:
     access_mode: storage.AccessMode = "ReadWriteOnce"
 
 
+async def detected(api: KubeApi, settings: Settings) -> Settings:
+    """Adapt the settings to OpenShift, which refuses user ids that it did not assign.
+
+    Raises ApiError.
+    """
+    pods = replace(settings.pod, assigned_ids=await api.serves(OPENSHIFT_POLICY))
+    return replace(settings, pod=pods)
+
+
 class KubePlatform:
     """One DWCPCluster and its objects. `read` takes a new snapshot of them."""
 
@@ -93,6 +114,7 @@ class KubePlatform:
         self._name = name
         self._optional = OptionalObjects(writer, events)
         self._gateways = Gateways(writer, events, settings.pod)
+        self._pull_secret = PullSecret(writer, settings.pod)
         self._snapshot: Snapshot | None = None
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
@@ -206,6 +228,7 @@ class KubePlatform:
             disruption.disruption_budget(subject, faulty),
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
+        yield "pull secret", self._pull_secret.reconcile(subject)
         for action in self._optional.actions(snapshot):
             yield "objects for other programs", action
         for action in self._gateways.actions(snapshot, published=seen.begun):
@@ -293,7 +316,7 @@ class KubePlatform:
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
         body = pod(subject, name, self._settings.pod, template, with_token=not published)
-        await self._writer.create(body)
+        await self._writer.create_pod(body)
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
@@ -307,8 +330,8 @@ class KubePlatform:
         try:
             await self._writer.dry_run(body)
         except ApiError as error:
-            if "exceeded quota" not in str(error):
-                raise  # the evicted Pod makes room for its successor
+            if not fits_without(error.message, existing):
+                raise ActionError(with_advice(str(error), "spec.resources")) from None
         await self._writer.evict(existing)
         return True
 
@@ -505,7 +528,7 @@ class KubePlatform:
         if self._current.find(SERVICE, subject.restore_name) is None:
             await self._writer.create(backup.restore_service(subject))
         if self._current.find(POD, subject.restore_name) is None:
-            await self._writer.create(backup.restore_pod(subject, self._settings.pod))
+            await self._writer.create_pod(backup.restore_pod(subject, self._settings.pod))
 
     async def drop_backup(self) -> None:
         """Delete the Pod. The Service has no endpoints then, and is deleted with the resource."""

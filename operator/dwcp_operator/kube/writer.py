@@ -10,6 +10,7 @@ from typing import Any
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import ApiError, Kind, KubeApi, kind_of
 from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Key, Snapshot
 
 
@@ -40,6 +41,15 @@ class Writer:
             if error.reason == "AlreadyExists":
                 raise TakenError(body["kind"], body["metadata"]["name"]) from None
             raise
+
+    async def create_pod(self, body: Object) -> Object:
+        """Like `create`. If the Pod's resources are refused, the error says what to set."""
+        try:
+            return await self.create(body)
+        except ApiError as error:
+            message = with_advice(error.message, "the DWCPCluster's spec.resources")
+            what = f"cannot create the Pod {body['metadata']['name']}"
+            raise ApiError(what, error.status, error.reason, message) from None
 
     async def ensure(self, snapshot: Snapshot, body: Object) -> None:
         """Apply `body` if it or the object has changed.

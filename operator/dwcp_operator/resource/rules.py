@@ -192,6 +192,14 @@ def quantity_problem(text: str) -> str | None:
     return None
 
 
+def amount(quantity: str | int) -> Fraction:
+    """The value of a valid quantity, such as 500m, 1Gi or 1e3."""
+    number = str(quantity).rstrip("numkKMGTPEi")
+    unit = str(quantity).removeprefix(number)
+    parts = {"m": 10**3, "u": 10**6, "n": 10**9}
+    return Fraction(number) / parts[unit] if unit in parts else Fraction(number) * _UNITS[unit]
+
+
 @lru_cache(maxsize=256)
 def size_bytes(text: str) -> int | None:
     """Bytes of a volume size, such as 1Gi; None if it is malformed."""

@@ -41,7 +41,8 @@ def test_templates_render_as_reviewed(sandbox: Sandbox, path: Path, rewrite: boo
 def test_the_api_server_accepts_the_charts_objects(sandbox: Sandbox, values: list[str]) -> None:
     for name in ("a", "b"):
         product.make_namespace(sandbox, name)
-    text = sandbox.helm("template", "trial", CHARTS / "dwcp-operator", f"-n={SYSTEM}", *values)
+    where = (f"-n={SYSTEM}", "--set=crds.enabled=false")  # the first release owns them
+    text = sandbox.helm("template", "trial", CHARTS / "dwcp-operator", *where, *values)
     dry = ("apply", "--server-side", "--dry-run=server", "--filename=-")
     sandbox.kubectl(*dry, stdin=text)
 

@@ -236,7 +236,9 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]["spec"]
         claims = [v.get("persistentVolumeClaim") for v in pod["volumes"]]
-        assert {"claimName": subject().claim("demo-2"), "readOnly": True} in claims
+        assert {"claimName": subject().claim("demo-2")} in claims
+        mount = {"name": "member", "mountPath": "/members/demo-2", "readOnly": True}
+        assert mount in pod["containers"][0]["volumeMounts"]
         words = " ".join(pod["containers"][0]["args"])
         assert "--volumes /members/demo-2 --until 0" in words
         assert "--incremental 0" in words
@@ -251,3 +253,14 @@ async def test_a_pod_that_cannot_be_created_leaves_no_permit_behind() -> None:
         with pytest.raises(ApiError):
             await loop(api).round()
         assert server.names("secrets") == before
+
+
+async def test_a_pod_that_the_quota_refuses_is_reported_with_the_field_to_set() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        server.invalid = lambda pod: f"{pod['metadata']['name']}: must specify limits.cpu"
+        await loop(api).round()
+        message = status(server)["conditions"][0]["message"]
+        assert "nightly-*: must specify limits.cpu" in message, "the same for each attempt"
+        assert message.endswith("spec.resources")

@@ -75,19 +75,22 @@ async def test_no_member_is_evicted_if_its_new_pod_fails_the_dry_run() -> None:
         assert "no such priority class" in degraded["message"]
 
 
-async def test_a_full_quota_does_not_block_a_rolling_update() -> None:
+@pytest.mark.parametrize(("memory", "image"), [("400Mi", "dwcp:2"), ("401Mi", "dwcp:1")])
+async def test_a_full_quota_blocks_a_rolling_update_only_if_the_new_pod_needs_more(
+    memory: str, image: str
+) -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, image="dwcp:1")
         loop = reconciler(api, http)
         await rounds(loop, 3)
         server.invalid = lambda body: (
-            "exceeded quota: pods"
+            f"exceeded quota: q, requested: memory={memory}, used: memory=2Gi, limited: memory=2Gi"
             if body.get("metadata", {}).get("name", "").endswith("-trial")
             else ""
         )
-        change(server, image="dwcp:2")
+        change(server, image="dwcp:2", resources={"requests": {"memory": memory}})
         await rounds(loop, 3)
-        assert images(server) == ["dwcp:2"] * 4
+        assert images(server) == [image] * 4
 
 
 async def test_a_rolling_update_waits_for_the_disruption_budget() -> None:

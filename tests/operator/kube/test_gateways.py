@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dwcp_operator.errors import StoreError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.certificate_authority import RENEWED, VALID
 from dwcp_operator.kube.events import Events
@@ -197,3 +197,14 @@ def test_a_clients_secret_is_patched_only_with_missing_data() -> None:
     patch = secrets.client_patch(secret, {"ca.crt": b"x"})
     assert patch == {"metadata": {"resourceVersion": "7"}, "data": {"ca.crt": "eA=="}}
     assert secrets.client_patch({**secret, "data": {"ca.crt": "eA=="}}, {"ca.crt": b"x"}) is None
+
+
+async def test_pods_that_the_quota_refuses_are_reported_with_the_field_to_set() -> None:
+    async with stage(gateway={}) as cluster:
+        await cluster.round()
+        refused = {"type": "ReplicaFailure", "status": "True", "message": "must specify limits.cpu"}
+        cluster.server.objects["deployments", "shop", "demo-gateway"]["status"] = {
+            "conditions": [refused]
+        }
+        with pytest.raises(ActionError, match=r"limits\.cpu; .* spec\.gateway\.resources"):
+            await cluster.round()

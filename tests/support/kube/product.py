@@ -1,4 +1,4 @@
-"""Builds DWCP's image, loads it into the sandbox, and installs the charts."""
+"""Builds DWCP's image, loads it into the sandbox, and installs the operator's chart."""
 
 from __future__ import annotations
 
@@ -75,8 +75,6 @@ def up(sandbox: Sandbox, *, nodes: int = 1) -> str:
     bring_up.up(sandbox, nodes, VOLUMES, [archive])
     make_namespace(sandbox, SYSTEM)
     sandbox.kubectl("label", "namespace", "default", RESTRICTED, "--overwrite")
-    crds = ROOT / "charts" / "dwcp-crds"
-    sandbox.helm("upgrade", "--install", "dwcp-crds", crds, f"--namespace={SYSTEM}")
     install(sandbox, tag)
     return tag
 
@@ -318,7 +316,6 @@ def client_pod(namespace: str, cluster: str, tag: str) -> dict[str, Any]:
             "terminationGracePeriodSeconds": 0,
             "securityContext": {
                 "runAsNonRoot": True,
-                "runAsUser": 65532,
                 "seccompProfile": {"type": "RuntimeDefault"},
             },
             "containers": [

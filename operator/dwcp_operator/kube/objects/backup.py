@@ -14,7 +14,8 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
 )
-from dwcp_operator.kube.objects.pod import PodSettings, container_security, pod_security
+from dwcp_operator.kube.objects.pod import PodSettings, container_security
+from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
@@ -34,7 +35,6 @@ _KEY: Final = "/etc/dwcp-key"
 _MEMBERS: Final = "/members"
 _SCRATCH: Final = "/scratch"
 _RESULT: Final = "/dev/termination-log"
-_REQUESTS: Final = {"cpu": "50m", "memory": "128Mi"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
         {"name": "genesis", "mountPath": _CLIENT, "readOnly": True},
         {"name": "permit", "mountPath": _PERMIT, "readOnly": True},
     ]
-    body = _pod(attempt.metadata(), arguments, volumes, mounts, settings)
+    body = _pod(subject, attempt.metadata(), arguments, volumes, mounts, settings)
     _add_store(body, spec, read_only=False)
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
@@ -115,7 +115,7 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
 
 def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> None:
     (container,) = pod["spec"]["containers"]
-    claim = {"claimName": subject.claim(source.member), "readOnly": True}
+    claim = {"claimName": subject.claim(source.member)}  # see _add_store
     pod["spec"]["volumes"].append({"name": "member", "persistentVolumeClaim": claim})
     path = f"{_MEMBERS}/{source.member}"
     container["volumeMounts"].append({"name": "member", "mountPath": path, "readOnly": True})
@@ -138,7 +138,7 @@ def restore_pod(subject: Subject, settings: PodSettings) -> Object:
     metadata = subject.metadata(subject.restore_name)
     # not the members' label: this Pod must not count as a member
     metadata["labels"] = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
-    body = _pod(metadata, arguments, [], [], settings)
+    body = _pod(subject, metadata, arguments, [], [], settings)
     _add_store(body, source, read_only=True)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
@@ -197,7 +197,9 @@ def _add_store(pod: Object, store: BackupStore, *, read_only: bool) -> None:
     mount("scratch", _SCRATCH, {"emptyDir": {}}, read_only=False)
     container["env"] = [{"name": "TMPDIR", "value": _SCRATCH}]
     if store.s3 is None:
-        claim = {"claimName": store.claim, "readOnly": read_only}
+        # Only the mount is read-only. The kubelet applies no fsGroup to a read-only claim, so files
+        # that another user id has written would be unreadable.
+        claim = {"claimName": store.claim}
         mount("backup", _VOLUME, {"persistentVolumeClaim": claim}, read_only=read_only)
     else:
         container["env"] += _s3_environment(store.s3)
@@ -225,6 +227,7 @@ def _s3_environment(s3: S3) -> list[Object]:
 
 
 def _pod(
+    subject: Subject,
     metadata: Object,
     arguments: list[str],
     volumes: list[Object],
@@ -237,7 +240,7 @@ def _pod(
         **settings.image_fields(),
         "command": ["dwcp"],
         "args": arguments,
-        "resources": {"requests": dict(_REQUESTS)},
+        "resources": of_job(subject.cluster.spec.resources),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": container_security(),
         "volumeMounts": mounts,
@@ -250,7 +253,7 @@ def _pod(
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "terminationGracePeriodSeconds": 2,
-            "securityContext": pod_security(fsGroupChangePolicy="OnRootMismatch"),
+            **settings.pod_fields(subject),
             "containers": [container],
             "volumes": volumes,
         },

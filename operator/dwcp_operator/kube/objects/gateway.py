@@ -7,7 +7,7 @@ members' Services.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject
 from dwcp_operator.kube.objects.pod import (
@@ -15,8 +15,8 @@ from dwcp_operator.kube.objects.pod import (
     anti_affinity,
     container_security,
     environment,
-    pod_security,
 )
+from dwcp_operator.kube.objects.resources import GATEWAY_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway
 from dwcp_operator.resource.pods import tracing_variables
@@ -31,7 +31,6 @@ GRACE_PERIOD_S: Final = 10
 _DATA: Final = "/etc/dwcp"
 _TLS_DIRECTORY: Final = "/run/dwcp-tls"
 _USERS: Final = {"name": "users", "mountPath": "/run/dwcp-users", "readOnly": True}
-_DEFAULT_REQUESTS: Final = {"cpu": "50m", "memory": "96Mi"}
 
 
 def names(subject: Subject) -> tuple[str, ...]:
@@ -121,7 +120,7 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
         "serviceAccountName": subject.account,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": pod_security(),
+        **settings.pod_fields(subject),
         "affinity": anti_affinity(selector(subject)),
         "containers": [_container(subject, wanted, settings)],
         "volumes": [
@@ -161,7 +160,6 @@ def _secret(name: str, secret: str) -> Object:
 
 
 def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
-    resources: dict[str, Any] = wanted.resources.model_dump(mode="json", exclude_none=True)
     tracing = tracing_variables(subject.cluster.spec.tracing, subject.gateway_name)
     return {
         "name": CONTAINER,
@@ -173,7 +171,7 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
             {"name": "client", "containerPort": PORT},
             {"name": "probes", "containerPort": PROBES_PORT},
         ],
-        "resources": resources or {"requests": dict(_DEFAULT_REQUESTS)},
+        "resources": with_defaults(wanted.resources, GATEWAY_REQUESTS),
         "securityContext": container_security(),
         "startupProbe": _probe("/livez", period_s=1, failures=120),
         "livenessProbe": _probe("/livez", period_s=10, failures=6),

@@ -104,6 +104,11 @@ class Subject:
         return f"{self.name}-{self._tag}-key-{client}"
 
     @property
+    def pull_secret(self) -> str:
+        """The Secret with a copy of the operator's registry credentials."""
+        return f"{self.name}-{self._tag}-pull"
+
+    @property
     def genesis_map(self) -> str:
         """The immutable ConfigMap with the genesis record, made once."""
         return f"{self.name}-{self._tag}-genesis"

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
 
@@ -21,7 +22,6 @@ _TOKEN_DIRECTORY: Final = "/run/dwcp"  # noqa: S105 - a path
 _TOKEN_KEY: Final = "token"  # noqa: S105 - the name of a key
 _TLS: Final = "tls"
 _TLS_DIRECTORY: Final = "/run/dwcp-tls"
-_DEFAULT_REQUESTS: Final = {"cpu": "50m", "memory": "128Mi"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,15 +29,31 @@ class PodSettings:
     """The operator's settings for all Pods.
 
     `image` runs where the resource names none; `pull_policy` None leaves it to Kubernetes.
+    `pull_secrets` are in the operator's `namespace`. With `assigned_ids`, the platform chooses the
+    user and group ids.
     """
 
     image: str
     pull_policy: str | None = None
+    pull_secrets: tuple[str, ...] = ()
+    namespace: str = ""
+    assigned_ids: bool = False
 
     def image_fields(self, image: str | None = None) -> Object:
         """A container's image, by default the operator's, and its pull policy."""
         policy = {} if self.pull_policy is None else {"imagePullPolicy": self.pull_policy}
         return {"image": image or self.image, **policy}
+
+    def pod_fields(self, subject: Subject) -> Object:
+        """The unprivileged user and the pull secret of every Pod.
+
+        Without fsGroupChangePolicy, the kubelet gives the group access to all files at each mount.
+        A volume then stays usable if the user id changes.
+        """
+        ids = {} if self.assigned_ids else {"runAsUser": USER, "runAsGroup": USER, "fsGroup": USER}
+        security = {"runAsNonRoot": True, **ids, "seccompProfile": {"type": "RuntimeDefault"}}
+        pull = {"imagePullSecrets": [{"name": subject.pull_secret}]} if self.pull_secrets else {}
+        return {"securityContext": security, **pull}
 
 
 def pod(
@@ -66,7 +82,7 @@ def pod(
             "serviceAccountName": subject.account,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
-            "securityContext": pod_security(fsGroupChangePolicy="OnRootMismatch"),
+            **settings.pod_fields(subject),
             **_placed(template.placement, member),
             "topologySpreadConstraints": _spread(subject),
             "affinity": anti_affinity(subject.selector),
@@ -90,18 +106,6 @@ def scheme_of(pod: Mapping[str, Any]) -> str:
 def environment(variables: Mapping[str, str]) -> list[Object]:
     """The `env` of a container."""
     return [{"name": name, "value": value} for name, value in variables.items()]
-
-
-def pod_security(**more: str) -> Object:
-    """The `securityContext` of every Pod: it runs as an unprivileged user."""
-    return {
-        "runAsNonRoot": True,
-        "runAsUser": USER,
-        "runAsGroup": USER,
-        "fsGroup": USER,
-        **more,
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
 
 
 def container_security() -> Object:
@@ -142,7 +146,7 @@ def _container(
             {"name": "client", "containerPort": CLIENT_PORT},
             {"name": "peer", "containerPort": PEER_PORT},
         ],
-        "resources": _resources(template),
+        "resources": with_defaults(template.resources, MEMBER_REQUESTS),
         "securityContext": container_security(),
         "startupProbe": _probe(scheme, "/healthz", period_s=1, failures=120),
         "livenessProbe": _probe(scheme, "/healthz", period_s=10, failures=6),
@@ -192,12 +196,6 @@ def _probe(scheme: str, path: str, *, period_s: int, failures: int) -> Object:
         "timeoutSeconds": min(5, 2 * period_s),
         "failureThreshold": failures,
     }
-
-
-def _resources(template: PodTemplate) -> Object:
-    """The user's resources, or a small default request so that members are not evicted first."""
-    resources = template.resources.model_dump(mode="json", exclude_none=True)
-    return resources or {"requests": dict(_DEFAULT_REQUESTS)}
 
 
 def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]:

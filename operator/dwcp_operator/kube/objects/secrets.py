@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,6 +20,7 @@ EPOCHS = "epochs.msgpack"
 AUTHORITY = "ca.crt"
 CERTIFICATE = "tls.crt"
 PRIVATE_KEY = "tls.key"
+REGISTRIES = ".dockerconfigjson"
 
 
 def _secret(
@@ -122,6 +124,13 @@ def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
 def certificate(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
     """A certificate with its key and authority, in cert-manager's layout."""
     return _secret(subject.metadata(name), data, immutable=False, kind="kubernetes.io/tls")
+
+
+def pull(subject: Subject, registries: Mapping[str, Any]) -> Object:
+    """The pull secret of a cluster's Pods, with these credentials by registry."""
+    data = {REGISTRIES: json.dumps({"auths": registries}, sort_keys=True).encode()}
+    metadata = subject.metadata(subject.pull_secret)
+    return _secret(metadata, data, immutable=False, kind="kubernetes.io/dockerconfigjson")
 
 
 def client_patch(

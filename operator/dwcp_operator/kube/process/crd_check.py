@@ -1,7 +1,7 @@
 """Whether the API server keeps every field that this operator writes.
 
-Helm does not upgrade definitions together with the operator. With an older definition the API
-server silently drops unknown fields, and the status would lose what it must remember.
+If the definitions are managed apart from the chart, they can be older than the operator. The API
+server then silently drops unknown fields, and the status would lose what it must remember.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import signal
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import aiohttp
@@ -16,7 +16,7 @@ from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.platform import KubePlatform, Settings
+from dwcp_operator.kube.platform import KubePlatform, Settings, detected
 from dwcp_operator.kube.process.crd_check import dropped
 from dwcp_operator.kube.process.dispatcher import Dispatcher
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError
@@ -122,11 +122,13 @@ class Operator:
         while True:
             try:
                 if await self._api.serves(CLUSTER) and await self._api.serves(BACKUP):
+                    settings = await detected(self._api, self._options.settings)
+                    self._options = replace(self._options, settings=settings)
                     return
                 if not logged:
                     _log.error(
                         "definition-missing",
-                        extra={"detail": "install the chart dwcp-crds: the operator waits for it"},
+                        extra={"detail": "apply the CRDs, or set the chart's crds.enabled"},
                     )
                     logged = True
             except ApiError as error:
@@ -145,7 +147,7 @@ class Operator:
                 return
             if not lacking:
                 return
-        detail = f"upgrade the chart dwcp-crds: the API server drops {', '.join(lacking)}"
+        detail = f"apply the CRDs of this version: the API server drops {', '.join(lacking)}"
         _log.error("definition-old", extra={"detail": detail})
 
     def _reconciler(self, namespace: str, name: str) -> Reconciler:

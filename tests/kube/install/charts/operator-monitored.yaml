@@ -1,4 +1,4 @@
-# dwcp-operator podMonitor=true priorityClassName=high console.enabled=true console.tlsSecret=console-tls
+# dwcp-operator podMonitor=true priorityClassName=high console.enabled=true console.tlsSecret=console-tls crds.enabled=false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: v1
@@ -106,7 +106,7 @@ subjects:
     namespace: somewhere
 ---
 # Source: dwcp-operator/templates/rbac.yaml
-# The Lease for leader election.
+# In the operator's own namespace: the Lease for leader election, and the pull secrets that it copies.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -223,8 +223,6 @@ spec:
       terminationGracePeriodSeconds: 10
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:
@@ -296,11 +294,9 @@ spec:
       automountServiceAccountToken: true
       terminationGracePeriodSeconds: 10
       priorityClassName: high
+      # No user id: the image names one, and platforms such as OpenShift assign their own.
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:

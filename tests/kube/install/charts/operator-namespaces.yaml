@@ -1,4 +1,4 @@
-# dwcp-operator namespaces={a,b} replicas=2 image.pullPolicy=Never
+# dwcp-operator namespaces={a,b} replicas=2 image.pullPolicy=Never crds.enabled=false imagePullSecrets[0].name=a imagePullSecrets[1].name=b
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: v1
@@ -17,7 +17,7 @@ metadata:
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
-# The Lease for leader election.
+# In the operator's own namespace: the Lease for leader election, and the pull secrets that it copies.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -39,6 +39,10 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create]
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: ["a","b"]
+    verbs: [get]
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -303,13 +307,14 @@ spec:
       serviceAccountName: trial
       automountServiceAccountToken: true
       terminationGracePeriodSeconds: 10
+      # No user id: the image names one, and platforms such as OpenShift assign their own.
       securityContext:
         runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
+      imagePullSecrets:
+        - name: a
+        - name: b
       containers:
         - name: operator
           image: "dwcp:0.1.0"
@@ -332,6 +337,8 @@ spec:
               value: "dwcp:0.1.0"
             - name: DWCP_IMAGE_PULL_POLICY
               value: Never
+            - name: DWCP_IMAGE_PULL_SECRETS
+              value: "a,b"
             - name: DWCP_NAMESPACES
               value: "a,b"
             - name: DWCP_VOLUME_ACCESS_MODE

@@ -20,13 +20,19 @@ CHARTS = Path(__file__).resolve().parents[4] / "charts"
 
 
 def test_the_charts_definition_is_up_to_date() -> None:
-    files = CHARTS / "dwcp-crds" / "files"
+    files = CHARTS / "dwcp-operator" / "files"
     for name, text in (("dwcpclusters", render()), ("dwcpbackups", render(backup_definition()))):
         assert (files / f"{name}.yaml").read_text() == text, "stale: run  make generate"
 
 
+def test_the_definitions_are_small_enough_for_kubectl_apply() -> None:
+    """kubectl stores a copy in an annotation, and annotations are limited to 256 KiB."""
+    for text in (render(), render(backup_definition())):
+        assert len(json.dumps(yaml.safe_load(text), separators=(",", ":"))) < 240 * 1024
+
+
 def test_every_value_of_a_chart_is_in_its_schema() -> None:
-    for chart in ("dwcp-crds", "dwcp-cluster", "dwcp-operator"):
+    for chart in ("dwcp-cluster", "dwcp-operator"):
         values = yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
         schema = json.loads((CHARTS / chart / "values.schema.json").read_text())
         assert values.keys() <= schema["properties"].keys()
@@ -47,5 +53,5 @@ def test_the_clusters_values_are_the_fields_of_spec() -> None:
 
 def test_every_chart_has_the_same_version() -> None:
     charts = [yaml.safe_load(path.read_text()) for path in sorted(CHARTS.glob("*/Chart.yaml"))]
-    assert len(charts) == 3
+    assert len(charts) == 2
     assert len({(c["version"], c["appVersion"], c["kubeVersion"]) for c in charts}) == 1

@@ -96,7 +96,8 @@ def test_gateway_pods_are_restricted_and_probed_without_tls() -> None:
 def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
     limits = {"limits": {"memory": "1Gi"}}
     gateway = container(deployment_of(image="mine:2", gateway={"resources": limits}))
-    assert (gateway["image"], gateway["resources"]) == ("mine:2", limits)
+    assert gateway["image"] == "mine:2"
+    assert gateway["resources"] == limits | {"requests": {"cpu": "50m"}}
     assert container(deployment_of(gateway={}))["image"] == "dwcp:1"
 
 

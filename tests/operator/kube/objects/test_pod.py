@@ -7,6 +7,8 @@ import pytest
 
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings, mounts_token, pod
+from dwcp_operator.kube.platform import Settings, detected
+from support.kube.apiserver import serving
 from support.kube.subjects import adopting, subject
 
 PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
@@ -165,10 +167,10 @@ def test_members_are_assigned_to_zones_round_robin() -> None:
 
 def test_resources_and_image_of_the_spec_override_the_defaults() -> None:
     limits = {"limits": {"memory": "1Gi"}}
-    assert container(pod_of(resources=limits, image="mine:3"))["resources"] == limits
+    assert container(pod_of(resources=limits))["resources"] == limits | {"requests": {"cpu": "50m"}}
     assert container(pod_of(resources=limits, image="mine:3"))["image"] == "mine:3"
     assert container(pod_of())["image"] == "registry.example/dwcp:1"
-    assert container(pod_of())["resources"]["requests"]
+    assert container(pod_of())["resources"]["requests"]["memory"] == "400Mi"
 
 
 def test_the_client_port_speaks_tls_by_default() -> None:
@@ -183,3 +185,21 @@ def test_the_client_port_speaks_tls_by_default() -> None:
     assert ("--client-tls" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", False)
     arguments, scheme, volumes = of(tls={"secretName": "mine"})
     assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", True)
+
+
+@pytest.mark.parametrize("is_openshift", [False, True])
+async def test_only_openshift_chooses_the_ids_itself(is_openshift: bool) -> None:
+    async with serving() as (server, api):
+        if is_openshift:
+            kinds = [{"kind": "SecurityContextConstraints"}]
+            server.documents["/apis/security.openshift.io/v1"] = {"resources": kinds}
+        settings = await detected(api, Settings(SETTINGS))
+    context = build(subject(), settings.pod)["spec"]["securityContext"]
+    ids = set() if is_openshift else {"runAsUser", "runAsGroup", "fsGroup"}
+    assert context.keys() == {"runAsNonRoot", "seccompProfile", *ids}
+
+
+def test_a_pod_names_the_copied_pull_secret_only_if_there_is_one() -> None:
+    spec = build(subject(), PodSettings("dwcp:1", None, ("a", "b")))["spec"]
+    assert spec["imagePullSecrets"] == [{"name": subject().pull_secret}]
+    assert "imagePullSecrets" not in pod_of()["spec"]

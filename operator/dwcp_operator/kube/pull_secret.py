@@ -1,0 +1,65 @@
+"""Copies the operator's registry credentials into a cluster's namespace.
+
+A Pod can use only Secrets in its own namespace. All of the operator's pull secrets go into one copy
+with a fixed name, because a Pod's list of them cannot change and the operator cannot list Secrets.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from dwcp_operator.errors import ActionError
+from dwcp_operator.kube.api import SECRET
+from dwcp_operator.kube.objects import secrets
+from dwcp_operator.kube.objects.names import Subject
+from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.snapshot import is_ours
+from dwcp_operator.kube.writer import TakenError, Writer
+
+
+class PullSecret:
+    """Keeps one cluster's copy up to date, and deletes it if the operator has no pull secrets."""
+
+    def __init__(self, writer: Writer, settings: PodSettings) -> None:
+        self._writer = writer
+        self._settings = settings
+        self._may_exist = True
+
+    async def reconcile(self, subject: Subject) -> None:
+        """Raises ActionError. The copy stays as it is while an original is unusable."""
+        if not self._may_exist:
+            return
+        copy = await self._writer.api.get(SECRET, subject.namespace, subject.pull_secret)
+        if not self._settings.pull_secrets:
+            if copy is not None and is_ours(subject, copy):
+                await self._writer.delete(copy)
+            self._may_exist = False
+            return
+        registries: dict[str, Any] = {}
+        for name in self._settings.pull_secrets:
+            registries = await self._registries(name) | registries
+        wanted = secrets.pull(subject, registries)
+        if copy is None:
+            await self._writer.create(wanted)
+        elif not is_ours(subject, copy):
+            raise TakenError(SECRET.kind, subject.pull_secret)
+        elif copy["data"] != wanted["data"]:
+            version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
+            await self._writer.merge(copy, {"metadata": version, "data": wanted["data"]})
+
+    async def _registries(self, name: str) -> dict[str, Any]:
+        """The credentials by registry. Nothing else in the Secret leaves its namespace."""
+        namespace = self._settings.namespace
+        secret = await self._writer.api.get(SECRET, namespace, name)
+        data = {} if secret is None else secrets.data_of(secret)
+        try:
+            if ".dockercfg" in data:  # the older format
+                return {**json.loads(data[".dockercfg"])}
+            return {**json.loads(data[secrets.REGISTRIES])["auths"]}
+        except (KeyError, TypeError, ValueError):
+            problem = "is missing" if secret is None else "has no registry credentials"
+            raise ActionError(
+                f"the operator's Secret {name} in the namespace {namespace} {problem}: create it "
+                "with kubectl create secret docker-registry, or remove it from imagePullSecrets"
+            ) from None

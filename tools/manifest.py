@@ -1,0 +1,37 @@
+"""Generate the file that installs the operator with one `kubectl apply`, from the chart."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import yaml
+
+from tools.commands import ROOT, run
+
+NAME: Final = "dwcp-operator"
+NAMESPACE: Final = "dwcp-system"
+CHART: Final = ROOT / "charts" / NAME
+HEADER: Final = f"""\
+# Installs or upgrades the DWCP operator in the namespace {NAMESPACE}: kubectl apply -f FILE
+# Do not use kubectl delete -f: that deletes the CRDs, and with them all clusters.
+"""
+
+
+def chart_objects(repository: str) -> list[dict[str, Any]]:
+    """The chart's objects, without Helm's labels. `repository` is the image, without a tag."""
+    image = f"--set-string=image.repository={repository}"
+    rendered = run("helm", "template", NAME, CHART, f"--namespace={NAMESPACE}", image)
+    objects = [one for one in yaml.safe_load_all(rendered) if one]
+    pods = [one["spec"]["template"] for one in objects if one["kind"] == "Deployment"]
+    for one in (*objects, *pods):
+        for label in ("app.kubernetes.io/managed-by", "helm.sh/chart"):
+            one["metadata"].get("labels", {}).pop(label, None)
+    return objects
+
+
+def manifest(repository: str) -> str:
+    """The namespace and the chart's objects, in the order in which Helm would create them."""
+    labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+    metadata = {"name": NAMESPACE, "labels": labels}
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}
+    return HEADER + yaml.safe_dump_all([namespace, *chart_objects(repository)], sort_keys=False)
