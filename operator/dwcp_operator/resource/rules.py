@@ -196,8 +196,10 @@ def amount(quantity: str | int) -> Fraction:
     """The value of a valid quantity, such as 500m, 1Gi or 1e3."""
     number = str(quantity).rstrip("numkKMGTPEi")
     unit = str(quantity).removeprefix(number)
+    # Through a float, because computing a number such as 1e999999999 exactly would take hours.
+    value = Fraction(str(min(float(number), 1e30)))
     parts = {"m": 10**3, "u": 10**6, "n": 10**9}
-    return Fraction(number) / parts[unit] if unit in parts else Fraction(number) * _UNITS[unit]
+    return value / parts[unit] if unit in parts else value * _UNITS[unit]
 
 
 @lru_cache(maxsize=256)

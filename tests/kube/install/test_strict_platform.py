@@ -98,7 +98,7 @@ def test_a_backup_is_taken(cluster: Cluster, sandbox: Sandbox, private: Registry
     before = private.pulls
     backups.claim(sandbox, cluster.namespace)
     backups.take(sandbox, cluster.namespace, "now")
-    assert backups.last_of(sandbox, cluster.namespace, "now")["revision"] > 1
+    assert backups.last_of(sandbox, cluster.namespace, "now")["sizeBytes"] > 0
     assert private.pulls > before
 
 

@@ -37,6 +37,13 @@ def test_a_job_gets_the_members_limits_and_requests_no_more() -> None:
 
 
 @pytest.mark.parametrize(
+    "limit", ["1e999999999", pytest.param("9" * 5000, id="long"), "1E", "1E3", "1Ei", "50001u", 1]
+)
+def test_any_large_limit_leaves_a_jobs_request(limit: str | int) -> None:
+    assert of_job(Resources(limits={"cpu": limit}))["requests"]["cpu"] == "50m"
+
+
+@pytest.mark.parametrize(
     ("refusal", "advice"),
     [
         ("failed quota: all: must specify limits.cpu for: replica", "set requests and limits in x"),
