@@ -190,7 +190,8 @@ spec:
                     minLength: 1
                   reclaim:
                     description: What happens to the volumes when the resource is deleted. Retain keeps
-                      them, so that a new cluster can adopt them. Delete removes them with all data.
+                      them, and a new resource with the same name adopts them. Delete removes them with
+                      all data.
                     type: string
                     default: Retain
                     enum:
@@ -781,48 +782,12 @@ spec:
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               bootstrap:
-                description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty.'
+                description: 'Where the data of a new cluster comes from. Absent: the cluster starts empty,
+                  unless an earlier one with the same name has left volumes.'
                 type: object
+                required:
+                - backup
                 properties:
-                  adopt:
-                    description: Start from the retained volumes of a deleted cluster with the same name.
-                    type: object
-                    required:
-                    - clusterId
-                    - volumes
-                    properties:
-                      clusterId:
-                        description: 'The old cluster''s id, from its status or from the labels of its
-                          volumes: 32 hex digits.'
-                        type: string
-                        pattern: ^[0-9a-f]{32}$
-                      volumes:
-                        description: One volume for each member of the old cluster. If spec.replicas differs
-                          from their number, the cluster is scaled once these members are back.
-                        type: array
-                        maxItems: 31
-                        minItems: 1
-                        items:
-                          description: A retained volume and the member whose key it holds.
-                          type: object
-                          required:
-                          - member
-                          - claim
-                          properties:
-                            member:
-                              description: Name of the member, such as demo-0.
-                              type: string
-                              pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                              maxLength: 63
-                              minLength: 1
-                            claim:
-                              description: Name of the PersistentVolumeClaim.
-                              type: string
-                              maxLength: 253
-                              minLength: 1
-                        x-kubernetes-list-type: map
-                        x-kubernetes-list-map-keys:
-                        - member
                   backup:
                     description: Start from a backup, with new members and keys.
                     type: object
@@ -964,21 +929,10 @@ spec:
             - rule: '!has(self.compaction) || !has(self.compaction.age) || !has(self.compaction.revisions)'
               message: 'spec.compaction has both age and revisions: remove one'
               reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || !has(self.bootstrap.adopt) || (self.trust == ''Crash'' ?
-                size(self.bootstrap.adopt.volumes) in [1, 3, 5] : size(self.bootstrap.adopt.volumes) >
-                3 && size(self.bootstrap.adopt.volumes) % 3 == 1)'
-              message: 'spec.bootstrap.adopt.volumes has a wrong number of volumes: name one for each
-                member that the old cluster had'
-              reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || has(self.bootstrap.adopt) != has(self.bootstrap.backup)'
-              message: 'spec.bootstrap must have one field: either adopt, for volumes, or backup'
-              reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.claim)
-                != has(self.bootstrap.backup.s3)'
+            - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.claim) != has(self.bootstrap.backup.s3)'
               message: spec.bootstrap.backup must have either claim, for a volume, or s3
               reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || !has(self.bootstrap.backup) || has(self.bootstrap.backup.file)
-                || has(self.bootstrap.backup.time)'
+            - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.file) || has(self.bootstrap.backup.time)'
               message: spec.bootstrap.backup must have file, time or both
               reason: FieldValueInvalid
             - rule: '!has(self.access) || self.access.all(a, a.client in self.clients)'
@@ -1736,11 +1690,6 @@ spec:
           message: spec.storage.size cannot be reduced, because volumes cannot shrink; only an increase
             that was refused can be undone
           reason: FieldValueForbidden
-        - rule: '!has(self.spec.bootstrap) || !has(self.spec.bootstrap.adopt) || self.spec.bootstrap.adopt.volumes.all(v,
-            v.member.startsWith(self.metadata.name))'
-          message: 'spec.bootstrap.adopt.volumes must name one volume for each member of this cluster,
-            such as demo-0 to demo-3: metadata.name must be that of the old cluster'
-          reason: FieldValueInvalid
     subresources:
       status: {}
       scale:

@@ -70,6 +70,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "backup export": ["s3://backups/demo --at 2026-01-01T14:30:00Z --to demo.dwcpbackup"],
     "backup keygen": ["backup.key"],
     "backup list": ["s3://backups/demo"],
+    "backup read-volume": [".dwcp/members/demo-0"],
     "backup serve": ["demo.dwcpbackup --genesis $GENESIS_HASH"],
     "backup verify": ["demo.dwcpbackup", "s3://backups/demo --max-age 7200"],
     "recover": ["--to ./new  # only shows what would be lost", "--to ./new --lose-above 1042"],

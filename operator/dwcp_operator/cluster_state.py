@@ -10,6 +10,7 @@ from dwcp.wire.records import Origin
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.resource.access import GatewayStatus
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_operator.status.concerns import Concern
 from dwcp_runtime.expiry import Validity
 
 
@@ -37,6 +38,12 @@ class ClusterState:
     """Replicas that will become members."""
     orphans: tuple[str, ...]
     """Replicas that run and are neither members nor joining."""
+    is_adopted: bool = False
+    """Whether an earlier resource has created the cluster."""
+    is_recovered: bool = False
+    """Whether the volumes of an earlier cluster supply the first state."""
+    concerns: tuple[Concern, ...] = ()
+    """Problems that only the platform can see."""
     storage_size: str | None = None
     """The largest size that was requested for a volume."""
     gateway: GatewayStatus | None = None

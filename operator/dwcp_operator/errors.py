@@ -11,3 +11,7 @@ class StoreError(ActionError):
 
 class UnreadableError(Exception):
     """The resource contains something that this version cannot read."""
+
+
+class UndecidedError(Exception):
+    """The user must say how a new resource starts; the message says how."""

@@ -29,7 +29,10 @@ class Platform(Protocol):
         """The result of the last `read`, updated by `set_members` and `write_status`."""
 
     async def read(self) -> bool:
-        """Read everything; False when the resource is gone. Raises UnreadableError."""
+        """Read everything; False when the resource is gone.
+
+        Raises UnreadableError, and UndecidedError after reporting it.
+        """
 
     async def write_status(self, status: ClusterStatus) -> bool:
         """Store the status; False when the resource has changed since it was read."""

@@ -65,6 +65,12 @@ def _token(path: Path | None) -> bytes | None:
     return token
 
 
+def _is_restored_pod(namespace: str) -> bool:
+    """True in a Pod that Velero has restored, or that was copied to another namespace."""
+    has_moved = os.environ.get("DWCP_POD_NAMESPACE", namespace) != namespace
+    return has_moved or bool(os.environ.get("DWCP_POD_RESTORED_BY"))
+
+
 def _check_machine(name: str | None) -> None:
     """Check that the state machine can be loaded, before any file is opened."""
     try:
@@ -178,6 +184,7 @@ def _command(
         client_tls=client_tls,
         client_tls_files=_tls_files(client_tls_certificate, client_tls_key),
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
+        is_copy=_is_restored_pod(namespace),
         machine=machine or os.environ.get("DWCP_MACHINE"),
         log_bytes=log_bytes,
         log_retention_bytes=log_retention_bytes,

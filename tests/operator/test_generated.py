@@ -130,7 +130,7 @@ def settled(wanted: Desired) -> World:
     world = World(wanted)
     for _ in range(12):
         steps = plan(wanted, world.observe())
-        if not steps or (wanted.adopt and all(isinstance(s, WaitFor) for s in steps)):
+        if not steps:
             return world
         if wanted.paused:
             return world
@@ -180,9 +180,7 @@ def check_accepted(cluster: DWCPCluster, counted: Callable[[str], None]) -> None
     wanted = desired(cluster, rollout(cluster, None), 0)
     assert wanted.rolling.opens_in_ms >= 0
     end = settled(wanted)
-    if wanted.adopt:
-        counted("waits for the volumes to adopt")
-    elif wanted.hibernate:
+    if wanted.hibernate:
         assert not any(m.running for m in end.members.values())
         counted("made, and put to sleep")
     else:

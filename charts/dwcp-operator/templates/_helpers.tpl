@@ -48,9 +48,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [dwcp.dev]
   resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
   verbs: [update]
+# Pods that have lost their owner are patched to give them a new one.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, create, delete]
+  verbs: [get, list, watch, create, patch, delete]
 # Rolling updates evict Pods as a drain does, so that together they respect the disruption budget.
 - apiGroups: [""]
   resources: [pods/eviction]

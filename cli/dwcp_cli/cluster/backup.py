@@ -280,14 +280,41 @@ def serve(
     listen: tuple[str, int],
     origin_port: int | None,
 ) -> None:
-    """Check SOURCE, then serve it to the members of a cluster that is restored from it."""
+    """Check SOURCE, then serve it to the members of a cluster that is restored from it.
+
+    SOURCE can also be the volume of a stopped member.
+    """
     from dwcp_operator.backups.replay import assemble
+    from dwcp_operator.backups.volumes import read_volume
+    from dwcp_replica.durable.rekey import MEMBER
 
     with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
         file = Path(scratch) / "backup"
-        origin = assemble(source, encryption.read_key(key_file), genesis, at, file).origin
+        stored = source
+        if Path(source, MEMBER).is_file():
+            stored = str(Path(scratch) / "volume")
+            with exit_on_admin_errors():
+                read_volume(Path(source), Path(stored), warn)
+        origin = assemble(stored, encryption.read_key(key_file), genesis, at, file).origin
         click.echo(f"serving entry {origin.index} of {source} on {join_address(*listen)}")
         serve_backup(file, origin, *listen, origin_port)
+
+
+@backup.command("read-volume")
+@click.argument("volume", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--result", type=click.Path(path_type=Path), hidden=True)
+@RESULT
+@exit_on_admin_errors()
+def read_volume_(volume: Path, result: Path | None) -> None:
+    """Check a stopped member's VOLUME, and show its genesis and last entry."""
+    from dwcp_operator.backups.volumes import read_volume
+
+    with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
+        file = Path(scratch) / "backup"
+        row = read_volume(volume, file, warn).row(str(volume), file.stat().st_size)
+    _show(row)
+    if result is not None:
+        result.write_text(json.dumps(row))
 
 
 def _genesis_hash_in(data_dir: Path) -> bytes:

@@ -13,19 +13,21 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from dwcp.crdt import Rules
 from dwcp.wire.backup import BackupEntries, BackupLinks, BackupPart
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
-from dwcp_operator.admin.directory import Warn
+from dwcp_operator.admin.directory import Warn, load_genesis
 from dwcp_operator.backups.documents import union
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.node.stopped_member import backup_of, documents_of, volumes_in
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
+
+ENTRY_S_MAX: Final = 60.0
 
 
 class _TimeLimitExceeded(BaseException):
@@ -161,6 +163,16 @@ class Volumes:
                 raise _StuckError(index, f"takes longer than {self.entry_s_max:g} s") from None
             except (MemoryError, RecursionError) as error:
                 raise _StuckError(index, f"causes a {type(error).__name__}") from None
+
+
+def read_volume(volume: Path, file: Path, warn: Warn) -> Verified:
+    """Write one volume's backup to `file`, verified against the volume's own genesis.
+
+    The caller must compare it with a genesis it trusts. Raises AdminError, BackupError, OSError.
+    """
+    return Volumes(volume, None, ENTRY_S_MAX, "--until", warn).take(
+        load_genesis(volume).record, file
+    )
 
 
 @contextmanager

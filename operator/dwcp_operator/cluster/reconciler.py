@@ -25,7 +25,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.cluster.request_check import RequestCheck
-from dwcp_operator.errors import StoreError, UnreadableError
+from dwcp_operator.errors import StoreError, UndecidedError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
@@ -127,6 +127,8 @@ class Reconciler:
         full = self._stale or began - self._read_at >= resync_s
         try:
             return await self._round(full=full)
+        except UndecidedError:
+            return RESYNC_S  # the platform has told the user
         except UnreadableError as error:
             return await self._report_unusable(EventReason.RESOURCE_UNREADABLE, error)
         except StoreError as error:
@@ -233,6 +235,8 @@ class Reconciler:
         known, record = self._genesis.membership(), None if chain is None else chain.current
         members = None if known is None else known.members
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
+        state = self._platform.state
+        asked = replace(asked, adopt=state.is_adopted, restore=asked.restore or state.is_recovered)
         wanted = with_settings(asked, record, cluster.spec, self._observer.replicas())
         pending = (*self._executor.clients.pending(), *self._admin_key.pending())
         return replace(wanted, settings=(*wanted.settings, *pending))
@@ -321,7 +325,7 @@ class Reconciler:
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys})
         expiring = certificate_concerns(certificates, time.time())
-        for concern in (*self._admin_key.concerns(admin_key), *expiring):
+        for concern in (*self._admin_key.concerns(admin_key), *expiring, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
             if status.summary == "Healthy":
                 status = status.model_copy(update={"summary": concern.summary})

@@ -11,7 +11,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._client.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE
+from dwcp._client.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
 from dwcp._net.http_body import read_body
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.decoders import decoder_of
@@ -28,8 +28,8 @@ from dwcp_operator.cluster_state import (
     ServedBackup,
     StoredGenesis,
 )
-from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.kube import credentials
+from dwcp_operator.errors import ActionError, StoreError, UndecidedError
+from dwcp_operator.kube import credentials, recovery, takeover
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -58,7 +58,7 @@ from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
-from dwcp_operator.kube.writer import Writer
+from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
@@ -141,6 +141,9 @@ class KubePlatform:
             genesis=self._genesis(),
             joining=snapshot.subject.joining,
             orphans=snapshot.orphans,
+            is_adopted=snapshot.subject.adopted_id is not None,
+            is_recovered=_is_recovered(snapshot),
+            concerns=snapshot.concerns,
             storage_size=_storage_size(snapshot),
             gateway=gateway_status(snapshot),
             certificates=credentials.certificates(snapshot, time.time()),
@@ -149,11 +152,15 @@ class KubePlatform:
     async def read(self) -> bool:
         """Read everything. Returns False if the resource was deleted or recreated.
 
-        Raises ApiError when any part cannot be read, and UnreadableError.
+        Raises ApiError when any part cannot be read, UndecidedError and UnreadableError.
         """
         # Look for unwanted objects once, and then for as long as any remain.
         extras = self._snapshot is None or has_optional_objects(self._snapshot)
-        snapshot = await read(self._writer.api, self._namespace, self._name, extras=extras)
+        try:
+            snapshot = await read(self._writer.api, self._namespace, self._name, extras=extras)
+        except UndecidedError as doubt:
+            await takeover.wait(self._writer, self._events, self._namespace, self._name, str(doubt))
+            raise
         if snapshot is None:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
@@ -220,6 +227,7 @@ class KubePlatform:
         """Reconcile Services, policies, the budget, monitoring, gateways and owner references."""
         snapshot, subject, self._reported = self._current, self._subject, ""
         faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
+        yield from takeover.actions(self._writer, self._events, snapshot)
         for body in (
             network.account(subject),
             network.members_service(subject),
@@ -237,6 +245,7 @@ class KubePlatform:
             patch = storage.reclaim_patch(subject, kept)
             if patch is not None:
                 yield f"reclaim of {kept['metadata']['name']}", self._writer.merge(kept, patch)
+        yield from takeover.stamps(self._writer, snapshot)
         if seen.begun:
             yield from self._used_tokens()
         yield "restarts", self._report_restarts()
@@ -313,6 +322,8 @@ class KubePlatform:
             if has_ended(existing) and not is_terminating(existing):
                 await self._writer.delete(existing)
             return
+        if (CLAIM.kind, subject.claim(name)) in self._current.taken:
+            raise TakenError(CLAIM.kind, subject.claim(name))
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
         body = pod(subject, name, self._settings.pod, template, with_token=not published)
@@ -388,7 +399,7 @@ class KubePlatform:
         wanted = (subject.admin_secret, subject.client_keys_secret)
         missing = [name for name in wanted if snapshot.find(SECRET, name) is None]
         # The adopted genesis names the old keys. New keys would have no rights in it.
-        if missing and subject.cluster.spec.adopt is not None:
+        if missing and subject.adopted_id is not None:
             raise StoreError(
                 f"the Secret {missing[0]} is missing, which was kept with the volumes of cluster "
                 f"id {subject.cluster_id}: restore it, nobody else can read or write them"
@@ -459,16 +470,30 @@ class KubePlatform:
         """Create the ConfigMap: the API server lets exactly one creation succeed."""
         await self._writer.create(genesis.genesis_map(self._subject, record, epochs))
 
+    async def _keep_records(self, signed: bytes, epochs: bytes | None) -> bool:
+        """Bring the ConfigMap up to date. Returns whether it has changed."""
+        kept = self._current.find(CONFIG_MAP, self._subject.genesis_map)
+        patch = None if kept is None else genesis.genesis_patch(self._subject, kept, signed, epochs)
+        if kept is None or patch is None:
+            return False
+        if kept.get("immutable"):  # from an earlier version of the operator
+            await self._writer.delete(kept)
+            await self.store_genesis(signed, epochs)
+        else:
+            await self._writer.merge(kept, patch)
+        return True
+
     async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
         """Create or update the Secrets that clients mount, the first client's last.
 
         Raises ActionError. If the epoch records do not fit, everything else is still updated.
         """
-        authority, snapshot, changed = self.authority(), self._current, False
+        authority, snapshot = self.authority(), self._current
         shared = {**files, **({} if authority is None else {AUTHORITY_FILE: authority})}
         epochs_bytes = len(shared.get(EPOCHS_FILE, b""))
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
+        changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
         for name, key in reversed(credentials.client_keys(snapshot).items()):
             if name not in clients:
                 continue  # no epoch names it yet
@@ -493,9 +518,13 @@ class KubePlatform:
 
     async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The state of the backup server. Its backup must match the resource's genesis hash."""
-        wanted, name = self.state.cluster.spec.restore, self._subject.restore_name
+        name = self._subject.restore_name
         server_pod = self._current.find(POD, name)
-        if wanted is None or server_pod is None or is_terminating(server_pod):
+        if server_pod is None or is_terminating(server_pod):
+            return ServedBackup()
+        if (
+            wanted := backup.recovered_source(server_pod) or self.state.cluster.spec.restore
+        ) is None:
             return ServedBackup()
         if self._current.find(SERVICE, name) is None:
             return ServedBackup()
@@ -527,11 +556,17 @@ class KubePlatform:
         await self._writer.ensure(self._current, backup.restore_policy(subject))
         if self._current.find(SERVICE, subject.restore_name) is None:
             await self._writer.create(backup.restore_service(subject))
-        if self._current.find(POD, subject.restore_name) is None:
-            await self._writer.create_pod(backup.restore_pod(subject, self._settings.pod))
+        settings = self._settings.pod
+        if self._current.find(POD, subject.restore_name) is not None:
+            return
+        if subject.recovered_from is None:
+            await self._writer.create_pod(backup.restore_pod(subject, settings))
+        elif source := await recovery.choose_source(self._writer, self._current, settings):
+            await self._writer.create_pod(backup.recovery_pod(subject, source, settings))
 
     async def drop_backup(self) -> None:
         """Delete the Pod. The Service has no endpoints then, and is deleted with the resource."""
+        await recovery.remove_readers(self._writer, self._current)
         server_pod = self._current.find(POD, self._subject.restore_name)
         if server_pod is not None and not is_terminating(server_pod):
             await self._writer.delete(server_pod)
@@ -541,6 +576,15 @@ def _url(running: Object, scheme: str, port: int) -> str | None:
     """A port of this Pod, or None if the Pod has no address yet."""
     ip = running.get("status", {}).get("podIP")
     return f"{scheme}://{join_address(ip, port)}" if ip else None
+
+
+def _is_recovered(snapshot: Snapshot) -> bool:
+    """True for a recovered cluster, until it has begun and the user deletes the old volumes."""
+    subject = snapshot.subject
+    has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
+    is_served = snapshot.find(POD, subject.restore_name) is not None
+    is_needed = bool(snapshot.sources) or is_served or not has_genesis
+    return subject.recovered_from is not None and is_needed
 
 
 def _storage_size(snapshot: Snapshot) -> str | None:
@@ -553,9 +597,7 @@ def _storage_size(snapshot: Snapshot) -> str | None:
 def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:
     """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
     subject = snapshot.subject
-    places = [(SECRET, subject.admin_secret), (SECRET, subject.client_keys_secret)]
-    places += [(SECRET, subject.client_key_secret(c)) for c in subject.cluster.spec.clients]
-    for kind, name in [*places, *((CLAIM, subject.claim(m)) for m in subject.everyone)]:
-        kept = snapshot.find(kind, name)
+    for place in (*subject.kept, *((CLAIM.kind, subject.claim(m)) for m in subject.everyone)):
+        kept = snapshot.objects.get(place)
         if kept is not None and not is_terminating(kept):
             yield kept

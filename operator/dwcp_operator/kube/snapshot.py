@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final
 
 from pydantic import TypeAdapter, ValidationError
 
 from dwcp_operator.errors import UnreadableError
+from dwcp_operator.kube import retained
 from dwcp_operator.kube.api import (
     ACCOUNT,
     BUDGET,
@@ -30,8 +31,10 @@ from dwcp_operator.kube.api import (
 )
 from dwcp_operator.kube.cluster_domain import cluster_domain
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
+from dwcp_operator.kube.objects.storage import is_original
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_operator.status.concerns import Concern
 
 Key = tuple[str, str]
 """Kind and name."""
@@ -56,6 +59,11 @@ class Snapshot:
     """Names that we need and that belong to something else."""
     given: Mapping[str, Object] = field(default_factory=dict)
     """Secrets of the user's that the resource names."""
+    leftovers: tuple[Object, ...] = ()
+    """Objects of an earlier resource with this name that have lost their owner."""
+    sources: frozenset[str] = frozenset()
+    """The members of the cluster that this one is recovered from, if their claims exist."""
+    concerns: tuple[Concern, ...] = ()
 
     def find(self, kind: Kind, name: str) -> Object | None:
         """An object of this cluster."""
@@ -85,23 +93,26 @@ class Snapshot:
 
     @cached_property
     def status(self) -> ClusterStatus | None:
-        """The last written status, or None if it is missing or unreadable."""
+        """The last written status, or None if it is missing, unreadable or another cluster's."""
         try:
-            return _STATUS.validate_python(self.raw.get("status"))
+            status = _STATUS.validate_python(self.raw.get("status"))
         except ValidationError:
             return None
+        return status if status.cluster_id in (None, self.subject.cluster_id) else None
 
 
 def subject_of(raw: Mapping[str, Any]) -> Subject:
-    """The cluster that a resource describes. Raises UnreadableError."""
+    """The cluster that a resource and its status describe. Raises UnreadableError."""
     plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
-    known = (raw.get("status") or {}).get("membership") or {}
+    status, uid = raw.get("status") or {}, raw["metadata"]["uid"]
+    known, cluster_id = status.get("membership") or {}, status.get("clusterId")
     try:
         return Subject(
             DWCPCluster.model_validate(plain),
-            raw["metadata"]["uid"],
+            uid,
             tuple(known["names"]) if known else None,
             tuple(known.get("joining") or ()),
+            adopted_id=None if cluster_id == uid.replace("-", "") else cluster_id,
             domain=cluster_domain(),
         )
     except ValidationError as error:
@@ -114,25 +125,31 @@ async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) 
     """Take a snapshot, or return None if the resource is gone or being deleted.
 
     With `extras`, also look for optional objects that the resource no longer asks for. Raises
-    ApiError if any part cannot be read, and UnreadableError.
+    ApiError if any part cannot be read, UndecidedError and UnreadableError.
     """
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
         return None
     subject = subject_of(raw)
     lists = asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
+    objects = [item for items in await lists for item in items]
+    subject = await retained.identify(api, raw, subject, objects)
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
     by_name += gateway_objects(subject, only_asked=not extras)
     named = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
     theirs = asyncio.gather(*(api.get(SECRET, namespace, s) for s in _given(subject)))
-    listed, single, given = await asyncio.gather(lists, named, theirs)
-    objects = [item for items in listed for item in items]
+    single, given = await asyncio.gather(named, theirs)
     objects += [item for item in single if item is not None]
     by_key = {(o["kind"], o["metadata"]["name"]): o for o in objects}
-    ours = {key: o for key, o in by_key.items() if is_ours(subject, o)}
+    ours = {key: o for key, o in by_key.items() if is_ours(subject, o, objects)}
     taken = frozenset(by_key.keys() - ours.keys())
     secrets = {secret["metadata"]["name"]: secret for secret in given if secret is not None}
-    return Snapshot(subject, raw, ours, taken, secrets)
+    leftovers = tuple(o for o in by_key.values() if retained.is_leftover(subject, o))
+    claims = [o for o in objects if o["kind"] == CLAIM.kind and retained.is_left(o)]
+    old = replace(subject, adopted_id=subject.recovered_from)
+    sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
+    concerns = tuple(retained.concerns(raw, subject, claims))
+    return Snapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
 
 
 async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
@@ -142,7 +159,7 @@ async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
     objects += await api.list(CLAIM, subject.namespace, subject.selector)
     if genesis := await api.get(CONFIG_MAP, subject.namespace, subject.genesis_map):
         objects.append(genesis)
-    ours = {(o["kind"], o["metadata"]["name"]): o for o in objects if is_ours(subject, o)}
+    ours = {(o["kind"], o["metadata"]["name"]): o for o in objects if is_ours(subject, o, objects)}
     return Snapshot(subject, raw, ours, frozenset())
 
 
@@ -163,7 +180,7 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
         ]
     wanted += [(SECRET, subject.token_secret(m)) for m in subject.everyone]
     wanted += [(CONFIG_MAP, subject.genesis_map)]
-    if subject.cluster.spec.restore is not None:
+    if subject.restores:
         wanted += [(POD, subject.restore_name), (SERVICE, subject.restore_name)]
     return wanted
 
@@ -195,15 +212,17 @@ def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, s
     return [(DEPLOYMENT, subject.gateway_name), *secrets]
 
 
-def is_ours(subject: Subject, resource: Mapping[str, Any]) -> bool:
-    """True for objects that this resource owns, and for retained objects with its cluster id."""
-    metadata = resource["metadata"]
-    controllers = [r["uid"] for r in metadata.get("ownerReferences", []) if r.get("controller")]
-    if controllers:
-        return controllers == [subject.uid]
-    labels = metadata.get("labels", {})
-    # A deleted cluster may have had the same name. Only the id tells its volumes and keys from
-    # ours.
-    kept = resource["kind"] in ("PersistentVolumeClaim", "Secret")
-    ids = (labels.get(CLUSTER_LABEL), labels.get(CLUSTER_ID_LABEL))
-    return kept and ids == (subject.name, subject.cluster_id)
+def is_ours(subject: Subject, resource: Object, others: Sequence[Object] = ()) -> bool:
+    """True for objects that this resource owns, and for those with its cluster id and no owner.
+
+    `others` must contain the claims if the object is a Pod.
+    """
+    if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
+        return False  # its member could vote twice, so the volume counts as lost
+    if (controller := retained.controller_of(resource)) is not None:
+        return controller == subject.uid
+    if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
+        return False
+    # A deleted cluster may have had the same name. Only the id tells its objects from ours.
+    ids = (retained.label(resource, CLUSTER_LABEL), retained.label(resource, CLUSTER_ID_LABEL))
+    return ids == (subject.name, subject.cluster_id)

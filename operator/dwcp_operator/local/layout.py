@@ -273,11 +273,6 @@ def check_backup(source: BackupSource, spec: ClusterSpec) -> tuple[Path, Origin]
 
 
 def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
-    if wanted.spec.adopt is not None:
-        raise RefusedChangeError(
-            "spec.bootstrap.adopt takes over volumes on Kubernetes; a local cluster continues with "
-            "`dwcp up --data` on its own directory"
-        )
     if wanted.spec.hibernate:
         raise RefusedChangeError(
             "spec.hibernate stops the Pods of a cluster on Kubernetes; a local cluster is stopped "

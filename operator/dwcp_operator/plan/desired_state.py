@@ -56,7 +56,6 @@ def desired(
         cluster=cluster.metadata.name,
         members=cluster.member_names if present is None else present,
         count=cluster.spec.replicas,
-        adopt=cluster.spec.adopt is not None,
         restore=cluster.spec.restore is not None,
         revision=target.template.revision,
         rolling=Rolling(

@@ -45,6 +45,9 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
         return (steps.EnsureKeys(),)
     members = tuple(observed.member(name) for name in desired.members)
     planned: list[Step] = []
+    genesis = observed.genesis
+    if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
+        return (steps.CompleteGenesis(),)  # no member has to start for that
     if desired.hibernate and is_begun(observed.genesis):
         planned.extend(steps.StopMember(member.name) for member in members if member.running)
         planned.extend(_lost(member) for member in members if member.volume is Volume.ABSENT)
@@ -101,7 +104,8 @@ def _serve(
     if not desired.restore:
         return
     begun = is_begun(observed.genesis)
-    lacking = not begun or any(_lacks_state(member) for member in members)
+    # An adopted cluster has its state, although its manifest may still name the backup.
+    lacking = not (begun or desired.adopt) or any(_lacks_state(member) for member in members)
     if observed.source is Source.ABSENT and lacking:
         yield steps.ServeBackup()
     elif observed.source is not Source.ABSENT and begun and all(m.ready for m in members):

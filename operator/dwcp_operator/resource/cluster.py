@@ -69,6 +69,9 @@ ROTATE_KEYS_ANNOTATION: Final = "dwcp.dev/rotate-keys"
 ROTATE_ADMIN_KEY_ANNOTATION: Final = "dwcp.dev/rotate-admin-key"
 REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
 HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
+BOOTSTRAP_ANNOTATION: Final = "dwcp.dev/bootstrap"
+ORIGINAL_ANNOTATION: Final = "dwcp.dev/original"
+"""Of a claim: its own UID, or that of the resource that vouches for it. A copy has neither."""
 APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
 """Of a local cluster: the spec and `annotations` of the file that was applied last, as JSON."""
 PLURAL: Final = "dwcpclusters"
@@ -106,30 +109,8 @@ class Storage(Model):
     """StorageClass of the volumes (default: the default class). If you change it, the members are
     replaced one by one by new members on volumes of the new class. Kubernetes only."""
     reclaim: Literal["Retain", "Delete"] = "Retain"
-    """What happens to the volumes when the resource is deleted. Retain keeps them, so that a new
-    cluster can adopt them. Delete removes them with all data."""
-
-
-class AdoptedVolume(Model):
-    """A retained volume and the member whose key it holds."""
-
-    member: Label
-    """Name of the member, such as demo-0."""
-    claim: Annotated[str, Field(min_length=1, max_length=253)]
-    """Name of the PersistentVolumeClaim."""
-
-
-class Adopt(Model):
-    """The volumes of an earlier cluster."""
-
-    cluster_id: Annotated[str, Field(pattern=rules.CLUSTER_ID_PATTERN)]
-    """The old cluster's id, from its status or from the labels of its volumes: 32 hex digits."""
-    volumes: Annotated[
-        tuple[AdoptedVolume, ...],
-        Field(strict=False, min_length=1, max_length=rules.REPLICAS_MAX),
-    ]
-    """One volume for each member of the old cluster. If spec.replicas differs from their number,
-    the cluster is scaled once these members are back."""
+    """What happens to the volumes when the resource is deleted. Retain keeps them, and a new
+    resource with the same name adopts them. Delete removes them with all data."""
 
 
 class BackupSource(BackupStore):
@@ -163,18 +144,10 @@ class BackupSource(BackupStore):
 
 
 class Bootstrap(Model):
-    """The source of a new cluster's data. Set exactly one field."""
+    """The source of a new cluster's data."""
 
-    adopt: Adopt | None = None
-    """Start from the retained volumes of a deleted cluster with the same name."""
-    backup: BackupSource | None = None
+    backup: BackupSource
     """Start from a backup, with new members and keys."""
-
-    @model_validator(mode="after")
-    def _has_one(self) -> Self:
-        if (self.adopt is None) == (self.backup is None):
-            refuse(rules.ONE_BOOTSTRAP)
-        return self
 
 
 class ClusterSpec(Model):
@@ -261,7 +234,8 @@ class ClusterSpec(Model):
     """How much old log each member keeps on its volume for incremental backups, such as 256Mi.
     Absent: none. A change restarts members one at a time."""
     bootstrap: Bootstrap | None = None
-    """Where the data of a new cluster comes from. Absent: the cluster starts empty."""
+    """Where the data of a new cluster comes from. Absent: the cluster starts empty, unless an
+    earlier one with the same name has left volumes."""
 
     @property
     def request_timeout_ms(self) -> int:
@@ -284,13 +258,6 @@ class ClusterSpec(Model):
         return self
 
     @model_validator(mode="after")
-    def _adopts_whole_clusters(self) -> Self:
-        adopt = self.adopt
-        if adopt is not None and rules.replicas_problem(len(adopt.volumes), self.trust) is not None:
-            refuse(rules.ADOPTED_COUNT)
-        return self
-
-    @model_validator(mode="after")
     def _fast_reads_fit_the_trust(self) -> Self:
         refuse(rules.FAST_READS_CRASH if self.fast_reads and self.trust == "Crash" else None)
         return self
@@ -301,11 +268,6 @@ class ClusterSpec(Model):
         refuse(None if problem is None else f".access {problem}")
         refuse(gateway_problem(self.clients, self.access, self.gateway))
         return self
-
-    @property
-    def adopt(self) -> Adopt | None:
-        """The volumes to begin from, if any."""
-        return None if self.bootstrap is None else self.bootstrap.adopt
 
     @property
     def restore(self) -> BackupSource | None:
@@ -538,23 +500,10 @@ class DWCPCluster(Model):
     spec: ClusterSpec
     status: ClusterStatus | None = None
 
-    @model_validator(mode="after")
-    def _adopts_its_own_members(self) -> Self:
-        adopt = self.spec.adopt
-        if adopt is not None:
-            named = [volume.member for volume in adopt.volumes]
-            refuse(rules.adoption_problem(self.metadata.name, named))
-        return self
-
     @property
     def member_names(self) -> tuple[str, ...]:
         """The names of the initial members."""
-        prefix, adopt = f"{self.metadata.name}-", self.spec.adopt
-        if adopt is not None:
-            numbers = sorted(int(v.member.removeprefix(prefix)) for v in adopt.volumes)
-        else:
-            numbers = list(range(self.spec.replicas))
-        return tuple(f"{prefix}{number}" for number in numbers)
+        return tuple(f"{self.metadata.name}-{number}" for number in range(self.spec.replicas))
 
     @property
     def paused(self) -> bool:

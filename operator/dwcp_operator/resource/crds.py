@@ -242,13 +242,6 @@ def _root_rules() -> Iterator[Schema]:
         rules.SHRINKS,
         reason="FieldValueForbidden",
     )
-    # Comparing the members' numbers too would cost more than the API server allows.
-    yield _rule(
-        "!has(self.spec.bootstrap) || !has(self.spec.bootstrap.adopt) || "
-        "self.spec.bootstrap.adopt.volumes.all(v, v.member.startsWith(self.metadata.name))",
-        "spec.bootstrap.adopt.volumes must name one volume for each member of this cluster, "
-        "such as demo-0 to demo-3: metadata.name must be that of the old cluster",
-    )
 
 
 def _spec_rules() -> Iterator[Schema]:
@@ -331,19 +324,8 @@ def _store_rules() -> Iterator[Schema]:
 
 
 def _bootstrap_rules() -> Iterator[Schema]:
-    yield _rule(
-        "!has(self.bootstrap) || !has(self.bootstrap.adopt) || "
-        "(self.trust == 'Crash' ? size(self.bootstrap.adopt.volumes) in "
-        f"{list(rules.CRASH_TRUST_SIZES)} : size(self.bootstrap.adopt.volumes) > 3 && "
-        "size(self.bootstrap.adopt.volumes) % 3 == 1)",
-        f"spec.bootstrap.adopt.volumes {rules.ADOPTED_COUNT}",
-    )
-    yield _rule(
-        "!has(self.bootstrap) || has(self.bootstrap.adopt) != has(self.bootstrap.backup)",
-        f"spec.bootstrap {rules.ONE_BOOTSTRAP}",
-    )
     source = "self.bootstrap.backup"
-    absent = f"!has(self.bootstrap) || !has({source})"
+    absent = "!has(self.bootstrap)"
     yield _rule(
         f"{absent} || has({source}.claim) != has({source}.s3)",
         f"spec.bootstrap.backup {backup_store.ONE_STORE}",

@@ -8,7 +8,7 @@ same table to a changed manifest. Every sentence continues "spec.field=value ...
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import lru_cache
@@ -35,16 +35,11 @@ SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
 QUANTITY_PATTERN: Final = r"^[0-9]+(\.[0-9]+)?([KMGTPE]i|[munkMGTPE]|[eE][+-]?[0-9]+)?$"
-CLUSTER_ID_PATTERN: Final = "^[0-9a-f]{32}$"
 HASH_PATTERN: Final = "^[0-9a-f]{64}$"
 FILE_PATTERN: Final = "^[A-Za-z0-9_./-]+$"
 
 REPLICAS_CRASH: Final = "is not possible with spec.trust Crash: use 1, 3 or 5"
 FAST_READS_CRASH: Final = ".fastReads is not possible with spec.trust Crash: remove it"
-ADOPTED_COUNT: Final = (
-    "has a wrong number of volumes: name one for each member that the old cluster had"
-)
-ONE_BOOTSTRAP: Final = "must have one field: either adopt, for volumes, or backup"
 
 _UNITS: Final = {
     "": 1,
@@ -222,18 +217,6 @@ def name_problem(name: str) -> str | None:
             "beginning with a letter, such as demo"
         )
     return None
-
-
-def adoption_problem(name: str, named: Sequence[str]) -> str | None:
-    """The error if the adopted volumes do not belong to this cluster's members, or None."""
-    pattern = re.compile(rf"{re.escape(name)}-(0|[1-9][0-9]{{0,8}})")
-    if len(set(named)) == len(named) and all(pattern.fullmatch(one) for one in named):
-        return None
-    return (
-        "spec.bootstrap.adopt names members that are not this cluster's, or one of them twice: "
-        f"name a volume for each member that it had in the end, such as {name}-0; metadata.name "
-        "must be that of the old cluster"
-    )
 
 
 def label_problem(name: str) -> str | None:

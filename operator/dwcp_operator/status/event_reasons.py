@@ -41,6 +41,8 @@ class EventReason(StrEnum):
     ADMIN_KEY_LOST = "AdminKeyLost"
     ADMIN_KEY_MISUSED = "AdminKeyMisused"
     RESTORED = "Restored"
+    RETAINED_VOLUMES = "RetainedVolumes"
+    VOLUMES_ADOPTED = "VolumesAdopted"
     GENESIS_ADOPTED = "GenesisAdopted"
     GENESIS_PUBLISHED = "GenesisPublished"
     VIEW_CHANGED = "ViewChanged"

@@ -62,6 +62,7 @@ class NodeConfig:
     """The command-line options. `token` is the one-time secret of this member, if any.
 
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
+    - `is_copy`: this process runs in a restored Pod, so its volume may have forgotten votes
     - `machine`: "module:Class" of a custom state machine
     - `log_bytes`: the growth that triggers a cut of the log; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
@@ -78,6 +79,7 @@ class NodeConfig:
     peer_listen: Address
     token: bytes | None = None
     stay_on_refusal: bool = False
+    is_copy: bool = False
     machine: str | None = None
     log_bytes: int | None = None
     log_retention_bytes: int = 0

@@ -33,6 +33,7 @@ from dwcp_replica.durable import (
     DataFault,
     DirectoryLocked,
     DiskFull,
+    ForeignDirectory,
     LocalFault,
     LostIdentity,
     MissingDirectory,
@@ -135,6 +136,12 @@ class ReplicaProcess:
 
     def _open(self) -> None:
         config = self.config
+        # In another namespace, it would even reach the original members, and vote with their key.
+        if config.is_copy:
+            raise ForeignDirectory(
+                "this Pod was restored from a backup, so its volume may have forgotten votes: "
+                "the status of the DWCPCluster says how to recover the data"
+            )
         self._directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
         self._genesis = MemberGenesis(config, self._directory)
 

@@ -1,11 +1,16 @@
-"""Deleting a cluster removes what the operator made; volumes follow spec.storage.reclaim."""
+"""Deleting a cluster, and creating it again beside its volumes or beside copies of them."""
 
 from __future__ import annotations
 
+import json
+import re
+import shlex
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from support.kube import product, velero
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 
@@ -48,6 +53,7 @@ def wait_only_retained(cluster: Cluster, cluster_id: str) -> None:
     retained = {
         "PersistentVolumeClaim": [f"{name}-{i}-{tag}" for i in range(4)],
         "Secret": [f"{name}-{tag}-admin", f"{name}-{tag}-clients"],
+        "ConfigMap": [f"{name}-{tag}-genesis"],
     }
 
     def missing() -> str:
@@ -57,70 +63,105 @@ def wait_only_retained(cluster: Cluster, cluster_id: str) -> None:
     cluster.sandbox.wait_until(missing, 60)
 
 
-def test_retained_volumes_are_adopted_with_their_data(make: Make, image: str) -> None:
-    """Three new members join them, because the new resource asks for seven."""
-    first = make("keep")
-    first.wait_all_ready()
-    first.start_client(image)
-    for i in range(5):
-        first.put(f"key{i}", f"value{i}")
-    first.wait_all_ready()
-    cluster_id, tag = first.status()["clusterId"], first.status()["clusterId"][:8]
-    delete(first)
-    claims = [f"keep-{i}-{tag}" for i in range(4)]
-    wait_only_retained(first, cluster_id)
-
-    volumes = [{"member": f"keep-{i}", "claim": claim} for i, claim in enumerate(claims)]
-    adopt = {"clusterId": cluster_id, "volumes": volumes}
-    second = make("keep", replicas=7, bootstrap={"adopt": adopt})
-    second.wait_available(60)
-    second.wait_members([f"keep-{i}" for i in range(7)], 90)
-    second.start_client(image)
-    assert [second.get(f"key{i}") for i in range(5)] == [f"value{i}" for i in range(5)]
-    second.put("after", "adoption")
-    assert second.get("after") == "adoption"
-    assert second.status()["clusterId"] == cluster_id
-    assert "GenesisAdopted" in second.events()
-    delete(second)
+def answer(cluster: Cluster, purpose: str) -> None:
+    """Wait for the operator's question, and run the command that it prints for this purpose."""
+    cluster.wait_condition("Degraded", "RetainedVolumes")
+    cluster.sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
+    assert cluster.condition("Available")["status"] == "False"
+    message = cluster.condition("Degraded")["message"]
+    (command,) = re.findall(f"{purpose}[^`]*`kubectl ([^`]*)`", message)
+    cluster.sandbox.kubectl(*shlex.split(command))
 
 
-@pytest.fixture(scope="module")
-def deleted_id(make: Make, image: str) -> str:
-    """The id of the deleted cluster `same`, whose volumes and keys were retained."""
-    cluster = make("same")
+def revision(cluster: Cluster) -> int:
+    return int(json.loads(cluster.dwcp("put", "probe", "x", "--output=json"))["header"]["revision"])
+
+
+def test_original_volumes_are_adopted_with_their_data(
+    make: Make, sandbox: Sandbox, image: str
+) -> None:
+    cluster = make("keep")
     cluster.wait_all_ready()
     cluster.start_client(image)
-    cluster.put("secret", "old")
-    cluster_id = str(cluster.status()["clusterId"])
+    cluster.put("key", "value")
+    before, containers = cluster.status(), cluster.containers()
+
+    sandbox.kubectl("delete", "dwcpcluster", "keep", cluster.where, "--cascade=orphan")
+    make("keep").wait_all_ready()
+    assert cluster.containers() == containers, "orphaned members keep running"
+    owners = {pod["metadata"]["ownerReferences"][0]["uid"] for pod in cluster.pods().values()}
+    assert owners == {cluster.raw()["metadata"]["uid"]}
+
+    # The old Pods are still terminating when the new resource arrives, and it asks for more.
+    manifest = velero.stripped(cluster.raw())
+    manifest["spec"]["replicas"] = 7
+    sandbox.kubectl("replace", "--force", "--filename=-", stdin=json.dumps(manifest))
+    assert cluster.raw()["metadata"]["uid"] not in owners
+    cluster.wait_available(90)
+    cluster.wait_members([f"keep-{i}" for i in range(7)], 120)
+    assert cluster.get("key") == "value"
+    cluster.put("after", "adoption")
+    assert cluster.status()["genesisHash"] == before["genesisHash"]
+    assert "VolumesAdopted" in cluster.events()
+    assert "RetainedVolumes" not in cluster.events()
     delete(cluster)
-    return cluster_id
 
 
-def test_a_new_cluster_of_the_same_name_is_empty_and_deletes_only_its_own_volumes(
-    make: Make, deleted_id: str, image: str
+@pytest.fixture
+def elsewhere(sandbox: Sandbox, namespace: str) -> Iterator[str]:
+    name = f"{namespace}-restored"
+    product.make_namespace(sandbox, name)
+    yield name
+    product.remove_namespace(sandbox, name, wait=False)
+
+
+def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
+    make: Make, sandbox: Sandbox, image: str, elsewhere: str
 ) -> None:
-    cluster = make("same", storage={"reclaim": "Delete"})
-    cluster.wait_all_ready(90)
+    source = make("same")
+    source.wait_all_ready()
+    source.start_client(image)
+    source.put("secret", "old")
+    last, before = revision(source), source.status()
+    source.wait_all_ready()
+    saved = velero.back_up(source)
+    velero.restore(sandbox, [one for one in saved if one["kind"] != "DWCPCluster"], elsewhere)
+    copy = Cluster(sandbox, elsewhere, "same")
+    sandbox.wait("pod/same-0", "--for=jsonpath={.status.phase}=Running", copy.where)
+
+    def refusal() -> str:
+        log = sandbox.kubectl("logs", "same-0", copy.where)
+        return "" if "restored from a backup" in log else f"a refusal to start, not {log}"
+
+    sandbox.wait_until(refusal, 60)
+    velero.restore(sandbox, [one for one in saved if one["kind"] == "DWCPCluster"], elsewhere)
+    answer(copy, "To recover")
+    copy.wait_available(120)
+    copy.start_client(image)
+    assert copy.get("secret") == "old"
+    assert revision(copy) > last + 10**9
+    after = copy.status()
+    assert after["genesisHash"] != before["genesisHash"]
+    assert after["adminKey"]["publicKey"] != before["adminKey"]["publicKey"]
+    assert "recovered from the volume same-" in copy.dwcp("verify-chain")
+    assert copy.events().count("RetainedVolumes") == 1
+    assert source.get("secret") == "old", "the original goes on"
+    delete(source)
+
+
+def test_a_cluster_that_starts_empty_deletes_only_its_own_volumes(
+    make: Make, sandbox: Sandbox, namespace: str, image: str
+) -> None:
+    """It uses the volumes that the previous test has left. They have another trust."""
+    selector = "--selector=dwcp.dev/cluster=same"
+    claim, *_ = sandbox.get("pvc", f"--namespace={namespace}", selector)["items"]
+    deleted_id = claim["metadata"]["labels"]["dwcp.dev/cluster-id"]
+    cluster = make("same", trust="Crash", replicas=1, storage={"reclaim": "Delete"})
+    answer(cluster, "To start empty")
+    cluster.wait_available(90)
     cluster.start_client(image)
     assert cluster.status()["clusterId"] != deleted_id
     assert cluster.get("secret") == ""
 
     delete(cluster)
     wait_only_retained(cluster, deleted_id)
-
-
-def test_adopting_volumes_of_the_wrong_members_names_their_owners(
-    make: Make, sandbox: Sandbox, deleted_id: str
-) -> None:
-    order = (1, 0, 2, 3)
-    volumes = [
-        {"member": f"same-{i}", "claim": f"same-{order[i]}-{deleted_id[:8]}"} for i in range(4)
-    ]
-    cluster = make("same", bootstrap={"adopt": {"clusterId": deleted_id, "volumes": volumes}})
-
-    def missing() -> str:
-        message = cluster.condition("Degraded").get("message", "")
-        return "" if "belongs to member same-1" in message else f"the reason, not {message}"
-
-    sandbox.wait_until(missing, 60)
-    delete(cluster)

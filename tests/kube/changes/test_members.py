@@ -93,7 +93,7 @@ def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandb
 def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     cluster: Cluster, make: Make, sandbox: Sandbox, image: str
 ) -> None:
-    """This must be the last test in the module. The cluster's epochs are read from its volumes."""
+    """This must be the last test in the module. Former members have left claims, too."""
     cluster.put("before", "it was deleted")
     status = cluster.status()
     names, cluster_id = status["membership"]["names"], status["clusterId"]
@@ -101,11 +101,12 @@ def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     sandbox.kubectl("delete", "dwcpcluster", cluster.name, cluster.where)
     sandbox.kubectl("delete", "pod", f"{cluster.name}-app", cluster.where)
     sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
-    volumes = [{"member": name, "claim": f"{name}-{cluster_id[:8]}"} for name in names]
-    adopted = make("moving", bootstrap={"adopt": {"clusterId": cluster_id, "volumes": volumes}})
+    adopted = make("moving")
+    adopted.wait_available(90)
     adopted.wait_members(names, 90)
     adopted.start_client(image)
     assert adopted.get("before") == "it was deleted"
     membership = adopted.status()["membership"]
+    assert adopted.status()["clusterId"] == cluster_id
     assert membership["epoch"] == status["membership"]["epoch"]
     assert len(membership["used"]) == 8

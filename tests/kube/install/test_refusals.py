@@ -21,12 +21,6 @@ from support.sandbox.shell import CommandError
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
-ADOPT = {
-    "clusterId": "0" * 32,
-    "volumes": [{"member": f"x-{i}", "claim": f"c{i}"} for i in range(4)],
-}
-FIVE = {**ADOPT, "volumes": [{"member": f"bad-{i}", "claim": f"c{i}"} for i in range(5)]}
-
 
 @pytest.mark.parametrize(
     ("spec", "sentence"),
@@ -36,7 +30,7 @@ FIVE = {**ADOPT, "volumes": [{"member": f"bad-{i}", "claim": f"c{i}"} for i in r
         ({"replicas": 3}, "spec.replicas=3 is not 3f+1: use 4 or 7"),
         ({"trust": "Crash"}, "spec.replicas is not possible with spec.trust Crash: use 1, 3 or 5"),
         ({"requestTimeout": "61s"}, "out of range: use 100ms to 60s"),
-        ({"bootstrap": {"adopt": FIVE}}, "wrong number of volumes"),
+        ({"bootstrap": {}}, "spec.bootstrap.backup: Required value"),
         ({"replaceAfter": "5s"}, "use 30s or more, or 0s for never"),
         ({"storage": {"size": "big"}}, "should match"),
         ({"storage": {"size": "100Mi"}}, "spec.storage.size is too small"),
@@ -133,13 +127,8 @@ def test_the_operator_can_read_every_resource_that_the_api_server_accepts(
             subject_of(raw)
         except UnreadableError as error:
             unread[json.dumps(raw["spec"])] = str(error)
-    # Checking the members' numbers is too costly for a CRD rule, so the operator does it.
-    others = {spec: why for spec, why in unread.items() if "spec.bootstrap.adopt" not in why}
-    assert not others
-    tell(
-        f"generated resources at the API server: {len(taken)} taken ({len(unread)} of them told "
-        f"in Degraded), {len(refused)} refused"
-    )
+    assert not unread
+    tell(f"generated resources at the API server: {len(taken)} taken, {len(refused)} refused")
 
 
 def json_documents(text: str) -> list[dict[str, Any]]:

@@ -12,8 +12,8 @@ from dwcp import Client
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Replay, Verified
-from dwcp_operator.backups.volumes import Volumes
+from dwcp_operator.backups.replay import Replay, Verified, assemble
+from dwcp_operator.backups.volumes import Volumes, read_volume
 from dwcp_replica.node.stopped_member import volumes_in
 from support.replica.harness import PATIENT, Tasks
 from support.replica.wait import until
@@ -94,3 +94,15 @@ def test_a_volume_cannot_make_the_command_copy_other_files(
     warnings: list[str] = []
     assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
     assert warnings == [f"{first} is not used: bait is not a regular file"]
+
+
+def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
+    stopped: Stopped, tmp_path: Path
+) -> None:
+    """A recovery's server may restart after the genesis has fixed the state."""
+    folder, genesis = stopped
+    first, second = (read_volume(volumes_in(folder)[1], tmp_path / n, print) for n in "ab")
+    assert first.origin == second.origin
+    assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
+    served = assemble(str(tmp_path / "a"), None, genesis.hash(), None, tmp_path / "served")
+    assert served.origin.revision > 10**15

@@ -7,15 +7,11 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain, successor
-from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import (
     STATE_FORMAT,
-    EpochRecord,
-    Member,
     check_genesis,
     is_complete,
-    scope_of,
     start_hash,
 )
 from dwcp_operator.cluster.genesis import Genesis
@@ -30,10 +26,12 @@ from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import (
     IDENTITIES,
     SIGNERS,
+    followed,
     platform_of,
     published,
     refreshed,
     signed_by_all,
+    with_key,
     with_keys,
 )
 from support.kube.subjects import resource, subject
@@ -147,26 +145,6 @@ async def test_a_genesis_in_an_older_format_is_refused_with_advice_to_migrate() 
 
 
 # --- later epochs ------------------------------------------------------------------------------
-
-
-def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
-    """The next epoch with these members, decided by the members of the previous epoch."""
-    before = chain.current
-    record = successor(before, members=members)
-    signed = slot_signing_bytes(
-        scope_of(chain.genesis, before), "slot-commit", before.epoch, 1, record.hash()
-    )
-    keys = {signer.public_key: signer for signer in SIGNERS.values()}
-    votes = tuple(
-        VoteSig(i, keys[m.identity].sign(signed)) for i, m in enumerate(before.members[:3])
-    )
-    assert chain.extend([CertifiedRecord(record, 1, votes)]) is None
-
-
-def with_key(record: EpochRecord, number: int, **changes: object) -> tuple[Member, ...]:
-    """The members of a record, one of them changed."""
-    other = msgspec.structs.replace(record.members[number], **changes)
-    return (*record.members[:number], other, *record.members[number + 1 :])
 
 
 async def test_an_adopted_cluster_has_the_members_of_its_last_epoch() -> None:

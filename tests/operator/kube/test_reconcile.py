@@ -235,18 +235,6 @@ async def test_a_lost_claim_is_recreated_before_the_genesis() -> None:
         assert claim in server.objects
 
 
-async def test_adopting_without_the_kept_keys_says_which_secret_to_restore() -> None:
-    async with serving() as (server, api), aiohttp.ClientSession() as http:
-        volumes = [{"member": f"demo-{i}", "claim": f"old-{i}"} for i in range(4)]
-        put_resource(server, bootstrap={"adopt": {"clusterId": "f" * 32, "volumes": volumes}})
-        loop = reconciler(api, http)
-        await rounds(loop, 8)
-        message = condition(server, "Degraded")["message"]
-        assert "demo-ffffffff-admin is missing" in message
-        assert not server.names("secrets")
-        assert not server.names("pods")
-
-
 async def test_an_invalid_resource_is_reported_and_left_alone() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         raw = resource(replicas=5)
@@ -273,15 +261,6 @@ async def test_availability_is_unknown_while_the_resource_is_unreadable() -> Non
         await rounds(loop, 1)
         available = condition(server, "Available")
         assert (available["status"], available["reason"]) == ("Unknown", "ResourceUnreadable")
-
-
-async def test_adopting_members_of_another_cluster_is_reported_as_degraded() -> None:
-    """The CRD accepts a name that only has the same prefix: its rules have a cost limit."""
-    async with serving() as (server, api), aiohttp.ClientSession() as http:
-        volumes = [{"member": f"demo-x-{i}", "claim": f"old-{i}"} for i in range(4)]
-        put_resource(server, bootstrap={"adopt": {"clusterId": "f" * 32, "volumes": volumes}})
-        await rounds(reconciler(api, http), 2)
-        assert "such as demo-0" in condition(server, "Degraded")["message"]
 
 
 def test_only_a_new_value_of_the_annotation_rotates_keys() -> None:

@@ -97,14 +97,6 @@ def test_a_refused_change_changes_nothing(
     Lock.take(layout).release()
 
 
-def test_a_local_cluster_refuses_adoption(tmp_path: Path) -> None:
-    volumes = ", ".join(f"{{member: demo-{i}, claim: c{i}}}" for i in range(4))
-    adopt = f"{{bootstrap: {{adopt: {{clusterId: {'ab' * 16}, volumes: [{volumes}]}}}}}}"
-    with pytest.raises(RefusedChangeError, match="dwcp up --data"):
-        prepare(tmp_path / "d", manifest(adopt))
-    assert not (tmp_path / "d").exists()
-
-
 def test_a_second_supervisor_is_refused(tmp_path: Path) -> None:
     layout, lock = prepare(tmp_path / "d", manifest())
     with pytest.raises(AlreadyRunningError, match="already running"):

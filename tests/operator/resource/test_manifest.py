@@ -83,9 +83,7 @@ SPEC_PROBLEMS = {
     f"{access.NO_CLIENT}",
     "tls: {issuer: {name: ca}}": f"spec.tls {access.ISSUER_INCOMPLETE}",
     "gateway: {replicas: 0}": "spec.gateway.replicas=0 is too small: use 1 or more",
-    "bootstrap: {}": "spec.bootstrap must have one field: either adopt, for volumes, or backup",
-    "bootstrap: {adopt: {clusterId: 7a, volumes: []}}": "spec.bootstrap.adopt.clusterId=7a does "
-    "not match ^[0-9a-f]{32}$: copy it from the old cluster's status",
+    "bootstrap: {}": "spec.bootstrap.backup is missing: write it",
     "resources: {limits: {memory: 1Gb}}": "spec.resources.limits.memory=1Gb is not a quantity: "
     "write a number and its unit, such as 500m or 512Mi",
     "upgrade: {window: {start: 2am}}": "spec.upgrade.window.start=2am is not a time of day: "

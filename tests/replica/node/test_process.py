@@ -197,6 +197,15 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
         assert await asyncio.to_thread(cluster.wait, place) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("variable", ["DWCP_POD_RESTORED_BY", "DWCP_POD_NAMESPACE"])
+async def test_a_restored_pod_does_not_touch_its_volume(cluster: Processes, variable: str) -> None:
+    place = cluster.places[0]
+    cluster.start(place, **{variable: "elsewhere"})
+    assert await asyncio.to_thread(cluster.wait, place) == 78
+    assert not list(place.data.iterdir())
+
+
 def _segment(place: Place) -> Path:
     (segment,) = (place.data / "wal").glob("*.seg")
     return segment

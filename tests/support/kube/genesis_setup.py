@@ -9,7 +9,16 @@ import aiohttp
 import msgspec
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import Identity, SignedGenesis, genesis_signing_bytes
+from dwcp.wire.epoch_chain import RecordChain, successor
+from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
+from dwcp.wire.records import (
+    EpochRecord,
+    Identity,
+    Member,
+    SignedGenesis,
+    genesis_signing_bytes,
+    scope_of,
+)
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
@@ -92,3 +101,23 @@ async def published(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatf
     await platform.read()
     await genesis.publish()
     return genesis, platform
+
+
+def followed(chain: RecordChain, members: tuple[Member, ...]) -> None:
+    """The next epoch with these members, decided by the members of the previous epoch."""
+    before = chain.current
+    record = successor(before, members=members)
+    signed = slot_signing_bytes(
+        scope_of(chain.genesis, before), "slot-commit", before.epoch, 1, record.hash()
+    )
+    keys = {signer.public_key: signer for signer in SIGNERS.values()}
+    votes = tuple(
+        VoteSig(i, keys[m.identity].sign(signed)) for i, m in enumerate(before.members[:3])
+    )
+    assert chain.extend([CertifiedRecord(record, 1, votes)]) is None
+
+
+def with_key(record: EpochRecord, number: int, **changes: object) -> tuple[Member, ...]:
+    """The members of a record, one of them changed."""
+    other = msgspec.structs.replace(record.members[number], **changes)
+    return (*record.members[:number], other, *record.members[number + 1 :])

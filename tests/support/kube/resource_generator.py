@@ -39,12 +39,6 @@ GOOD: dict[str, list[Any]] = {
     "gateway": [{}, {"replicas": 1, "tls": {"secretName": "given"}}, {"anonymous": True}],
     "tls": [{}, {"secretName": "given"}],
     "bootstrap": [
-        {
-            "adopt": {
-                "clusterId": "0" * 32,
-                "volumes": [{"member": f"demo-{i}", "claim": f"old-{i}"} for i in range(4)],
-            }
-        },
         {"backup": {"claim": "backups", "file": "demo.dwcpbackup", "genesisHash": "0" * 64}},
     ],
 }

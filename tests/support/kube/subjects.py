@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from dwcp_operator.kube.objects.names import Subject
@@ -24,6 +25,4 @@ def subject(uid: str = UID, **spec: Any) -> Subject:
 
 
 def adopting(cluster_id: str = "f" * 32) -> Subject:
-    volumes = [{"member": f"demo-{i}", "claim": f"old-{i}"} for i in range(4)]
-    adopt = {"clusterId": cluster_id, "volumes": volumes}
-    return subject(uid="99999999-89ab-4cde-8f01-23456789abcd", bootstrap={"adopt": adopt})
+    return replace(subject(), adopted_id=cluster_id)

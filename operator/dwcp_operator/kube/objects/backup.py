@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,10 +20,13 @@ from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
-from dwcp_operator.resource.cluster import API_VERSION
+from dwcp_operator.resource.cluster import API_VERSION, BackupSource
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
+READER_LABEL: Final = "dwcp.dev/reader"
+SOURCE_ANNOTATION: Final = "dwcp.dev/source"
+"""Of a Pod that serves a recovered volume: the genesis hash and the loss, as JSON."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
@@ -106,11 +110,15 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
     ]
     body = _pod(subject, attempt.metadata(), arguments, volumes, mounts, settings)
     _add_store(body, spec, read_only=False)
-    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
-    body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
+    body["spec"] |= _one_attempt(subject)
     if spec.from_volume is not None:
         _add_member_volume(body, subject, spec.from_volume)
     return body
+
+
+def _one_attempt(subject: Subject) -> Object:
+    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
+    return {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
 
 
 def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> None:
@@ -124,9 +132,47 @@ def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> Non
         container["args"] += ["--until", str(source.until)]
 
 
-def restore_pod(subject: Subject, settings: PodSettings) -> Object:
-    """The Pod that serves the backup, after checking it."""
-    source = subject.cluster.spec.restore
+def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
+    """The Pod that verifies a member's volume, and describes it in its termination message."""
+    metadata = subject.metadata(subject.reader(claim))
+    metadata["labels"] = {READER_LABEL: subject.name, "app.kubernetes.io/managed-by": MANAGER}
+    arguments = ["backup", "read-volume", _VOLUME, "--result", _RESULT]
+    body = _pod(subject, metadata, arguments, [], [], settings)
+    _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
+    _attach_writable(body)
+    body["spec"] |= _one_attempt(subject)
+    return body
+
+
+def recovery_pod(subject: Subject, source: BackupSource, settings: PodSettings) -> Object:
+    """The Pod that serves the member's volume `source.claim` like a backup."""
+    body = restore_pod(subject, settings, source)
+    _attach_writable(body)
+    described = json.dumps([source.genesis_hash, source.accepted_loss])
+    body["metadata"].setdefault("annotations", {})[SOURCE_ANNOTATION] = described
+    return body
+
+
+def recovered_source(pod: Object) -> BackupSource | None:
+    """What the operator has asked a Pod from `recovery_pod` to serve; None for other Pods."""
+    described = (pod["metadata"].get("annotations") or {}).get(SOURCE_ANNOTATION)
+    if described is None:
+        return None
+    genesis_hash, loss = json.loads(described)
+    return BackupSource.model_construct(genesis_hash=genesis_hash, accepted_loss=loss)
+
+
+def _attach_writable(pod: Object) -> None:
+    """Let the node replay a snapshot's journal and apply fsGroup. The container cannot write."""
+    (volume,) = (one for one in pod["spec"]["volumes"] if one["name"] == "backup")
+    volume["persistentVolumeClaim"]["readOnly"] = False
+
+
+def restore_pod(
+    subject: Subject, settings: PodSettings, source: BackupSource | None = None
+) -> Object:
+    """The Pod that serves a backup, by default that of spec.bootstrap, after checking it."""
+    source = source or subject.cluster.spec.restore
     assert source is not None, "a cluster that begins from a backup"
     arguments = [
         *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),

@@ -1,27 +1,50 @@
-"""The ConfigMap that keeps a cluster's genesis record."""
+"""The ConfigMap that keeps a cluster's genesis and its later epoch records."""
 
 from __future__ import annotations
 
 import base64
 
 from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.secrets import data_of
 
 RECORD = "record.msgpack"
 RECORDS = "epochs.msgpack"
+BACKUP = "backup.txt"
 
 
 def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -> Object:
-    """The immutable ConfigMap with the genesis record and the admin's signature.
+    """The ConfigMap with the genesis record. The API server lets exactly one creation succeed.
 
-    For an adopted cluster, it also contains the records of later epochs.
-
-    It is created, never updated: the API server lets exactly one creation succeed.
+    It is kept with the volumes, because it says which of them belong to the last epoch.
     """
-    files = {RECORD: signed} if records is None else {RECORD: signed, RECORDS: records}
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": subject.metadata(subject.genesis_map),
-        "immutable": True,
-        "binaryData": {name: base64.b64encode(data).decode() for name, data in files.items()},
+        "metadata": subject.reclaimed_metadata(subject.genesis_map),
+        "binaryData": _encoded(_files(subject, signed, records)),
     }
+
+
+def genesis_patch(
+    subject: Subject, kept: Object, signed: bytes, records: bytes | None
+) -> Object | None:
+    """The merge patch that adds the members' signatures and newer records, or None."""
+    files = _files(subject, signed, records)
+    if files.items() <= data_of(kept).items():
+        return None
+    return {"metadata": {"uid": kept["metadata"]["uid"]}, "binaryData": _encoded(files)}
+
+
+def backup_of(subject: Subject) -> bytes:
+    """Names the backup in spec.bootstrap; empty if there is none."""
+    source = subject.cluster.spec.restore
+    return b"" if source is None else f"{source.genesis_hash} {source.file} {source.time}".encode()
+
+
+def _files(subject: Subject, signed: bytes, records: bytes | None) -> dict[str, bytes]:
+    files = {RECORD: signed, RECORDS: records, BACKUP: backup_of(subject)}
+    return {name: data for name, data in files.items() if data}
+
+
+def _encoded(files: dict[str, bytes]) -> dict[str, str]:
+    return {name: base64.b64encode(data).decode() for name, data in files.items()}

@@ -14,6 +14,9 @@ MANAGER: Final = "dwcp-operator"
 CLUSTER_LABEL: Final = "dwcp.dev/cluster"
 CLUSTER_ID_LABEL: Final = "dwcp.dev/cluster-id"
 MEMBER_LABEL: Final = "dwcp.dev/member"
+RECOVERED_LABEL: Final = "dwcp.dev/recovered-from"
+RESTORED_LABEL: Final = "velero.io/restore-name"
+"""Velero puts it on each object that it restores."""
 CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
 ORIGIN_PORT: Final = 7431
@@ -30,12 +33,16 @@ class Subject:
     `present` are the members in the newest epoch record, or None if there is no record yet.
     `joining` are the future members. `domain` is the DNS domain of Kubernetes. `plain` are the
     members whose records have http:// addresses, because an earlier operator created them.
+    `adopted_id` is the cluster's id if an earlier resource has created it. `recovered_from` is the
+    id of the cluster whose volumes supplied its first state.
     """
 
     cluster: DWCPCluster
     uid: str
     present: tuple[str, ...] | None = None
     joining: tuple[str, ...] = ()
+    adopted_id: str | None = None
+    recovered_from: str | None = None
     domain: str = DEFAULT_DOMAIN
     plain: frozenset[str] = frozenset()
 
@@ -65,8 +72,12 @@ class Subject:
 
         Using the UID prevents two different ids, from two operators or after a crash.
         """
-        adopt = self.cluster.spec.adopt
-        return adopt.cluster_id if adopt is not None else self.uid.replace("-", "")
+        return self.adopted_id or self.uid.replace("-", "")
+
+    @property
+    def restores(self) -> bool:
+        """Whether the first members download their state: a backup, or a recovered volume."""
+        return self.cluster.spec.restore is not None or self.recovered_from is not None
 
     # --- names -----------------------------------------------------------------------------
 
@@ -110,8 +121,15 @@ class Subject:
 
     @property
     def genesis_map(self) -> str:
-        """The immutable ConfigMap with the genesis record, made once."""
+        """The ConfigMap with the genesis and later epoch records. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-genesis"
+
+    @property
+    def kept(self) -> tuple[tuple[str, str], ...]:
+        """The kinds and names of the objects that are reclaimed with the volumes."""
+        keys = map(self.client_key_secret, self.cluster.spec.clients)
+        secrets = (self.admin_secret, self.client_keys_secret, *keys, self.gateway_secret("ca"))
+        return (*(("Secret", name) for name in secrets), ("ConfigMap", self.genesis_map))
 
     @property
     def dashboard_map(self) -> str:
@@ -150,13 +168,13 @@ class Subject:
         """The member's PersistentVolumeClaim.
 
         The name contains the cluster's id, so a new cluster with the same name never uses an old
-        one's volumes unless it adopts them explicitly.
+        one's volumes unless it adopts them.
         """
-        adopt = self.cluster.spec.adopt
-        adopted = {v.member: v.claim for v in adopt.volumes} if adopt is not None else {}
-        if member in adopted:
-            return adopted[member]
         return f"{member}-{self._tag}"
+
+    def reader(self, claim: str) -> str:
+        """The Pod that verifies an earlier cluster's volume for a recovery."""
+        return f"{claim}-{self._tag}-read"
 
     def host(self, member: str) -> str:
         """The member's name in cluster DNS. It stays the same when the Pod's address changes."""
@@ -194,6 +212,8 @@ class Subject:
             CLUSTER_LABEL: self.name,
             CLUSTER_ID_LABEL: self.cluster_id,
         }
+        if self.recovered_from is not None:
+            labels[RECOVERED_LABEL] = self.recovered_from
         return labels if member is None else {**labels, MEMBER_LABEL: member}
 
     def owner(self) -> Object:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, RESTORED_LABEL, Object, Subject
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
@@ -141,7 +141,7 @@ def _container(
             *template.arguments(*_place(subject, member)),
         ],
         # A volume that cannot be used is shown in the status; restarting would not help it.
-        "env": environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}),
+        "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [
             {"name": "client", "containerPort": CLIENT_PORT},
             {"name": "peer", "containerPort": PEER_PORT},
@@ -155,6 +155,15 @@ def _container(
     }
 
 
+def _copy_checks() -> list[Object]:
+    """Variables that tell a member that its Pod was restored, before the operator can stop it."""
+    fields = {
+        "DWCP_POD_NAMESPACE": "metadata.namespace",
+        "DWCP_POD_RESTORED_BY": f"metadata.labels['{RESTORED_LABEL}']",
+    }
+    return [{"name": n, "valueFrom": {"fieldRef": {"fieldPath": p}}} for n, p in fields.items()]
+
+
 def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
     arguments = [
         *("--data", _DATA),
@@ -164,7 +173,7 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
         *("--client-listen", f":{CLIENT_PORT}"),
         *("--peer-listen", f":{PEER_PORT}"),
     ]
-    if subject.cluster.spec.restore is not None and member not in subject.joining:
+    if subject.restores and member not in subject.joining:
         arguments += ["--restore", subject.restore_url]
     if with_token:
         arguments += ["--token-file", f"{_TOKEN_DIRECTORY}/{_TOKEN_KEY}"]

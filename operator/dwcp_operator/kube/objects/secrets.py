@@ -117,8 +117,8 @@ def client(
 
 
 def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
-    """The key and certificates of the operator's own authority."""
-    return _secret(subject.metadata(name), data, immutable=False)
+    """The key and certificates of the operator's own authority. Kept with the volumes."""
+    return _secret(subject.reclaimed_metadata(name), data, immutable=False)
 
 
 def certificate(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, MANAGER, Object, Subject
+from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
 
@@ -22,12 +23,40 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
     }
     if storage.storage_class_name is not None:
         spec["storageClassName"] = storage.storage_class_name
+    metadata = subject.reclaimed_metadata(subject.claim(member), member)
+    metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # it has no UID of its own yet
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
-        "metadata": subject.reclaimed_metadata(subject.claim(member), member),
+        "metadata": metadata,
         "spec": spec,
     }
+
+
+def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
+    """False for a claim that was created again, and whose volume may have forgotten votes."""
+    metadata = existing["metadata"]
+    if stamp := _stamp(existing):
+        return stamp in (metadata["uid"], subject.uid)
+    # An earlier version of the operator has created it for this resource.
+    is_own: bool = metadata["labels"].get(CLUSTER_ID_LABEL) == subject.uid.replace("-", "")
+    return is_own and any(one["manager"] == MANAGER for one in metadata.get("managedFields", ()))
+
+
+def is_unused(existing: Mapping[str, Any]) -> bool:
+    """True for a claim that has not been stamped, because its cluster never had a genesis."""
+    return _stamp(existing).replace("-", "") == existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
+
+
+def stamp_patch(existing: Mapping[str, Any]) -> Object | None:
+    """The merge patch that writes an original claim's UID into its annotation, or None."""
+    uid = existing["metadata"]["uid"]
+    patch = {"metadata": {"uid": uid, "annotations": {ORIGINAL_ANNOTATION: uid}}}
+    return None if _stamp(existing) == uid else patch
+
+
+def _stamp(existing: Mapping[str, Any]) -> str:
+    return str((existing["metadata"].get("annotations") or {}).get(ORIGINAL_ANNOTATION, ""))
 
 
 def reclaim_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | None:

@@ -1,10 +1,6 @@
 from __future__ import annotations
 
-import pytest
-from pydantic import ValidationError
-
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
-from dwcp_operator.plan.desired_state import desired, rollout
 from support.kube.subjects import UID, adopting, subject
 
 
@@ -21,10 +17,6 @@ def test_a_new_cluster_of_the_same_name_shares_no_volume_key_or_token() -> None:
     for member in old.members:
         assert old.claim(member) != new.claim(member)
         assert old.token_secret(member) != new.token_secret(member)
-
-
-def test_adopted_members_use_the_claims_that_the_user_names() -> None:
-    assert [adopting().claim(m) for m in adopting().members] == [f"old-{i}" for i in range(4)]
 
 
 def test_names_fit_for_the_longest_cluster_name() -> None:
@@ -60,21 +52,3 @@ def test_the_first_clients_secret_has_the_short_name() -> None:
     cluster = subject(clients=["app", "batch"])
     assert cluster.client_secret("app") == "demo-client"
     assert cluster.client_secret("batch") == "demo-client-batch"
-
-
-def test_an_adopted_cluster_starts_with_its_old_members_before_it_scales() -> None:
-    volumes = [{"member": f"demo-{i}", "claim": f"old-{i}"} for i in range(4)]
-    adopt = {"clusterId": "f" * 32, "volumes": volumes}
-    cluster = subject(replicas=7, bootstrap={"adopt": adopt})
-    assert cluster.members == ("demo-0", "demo-1", "demo-2", "demo-3")
-    assert desired(cluster.cluster, rollout(cluster.cluster, None), 0).count == 7
-    assert [cluster.claim(f"demo-{i}") for i in (3, 4)] == ["old-3", "demo-4-ffffffff"]
-    with pytest.raises(ValidationError, match="wrong number of volumes"):
-        subject(bootstrap={"adopt": {**adopt, "volumes": volumes[:4] + volumes[:1]}})
-    changed = [{"member": "demo-9", "claim": "old-9"}, *volumes[:3]]
-    cluster = subject(bootstrap={"adopt": {**adopt, "volumes": changed}})
-    assert cluster.members == ("demo-0", "demo-1", "demo-2", "demo-9")
-    for name in ("other-3", "demo-x-3", "demo-03", "demo-2"):
-        others = [*volumes[:3], {"member": name, "claim": "old-9"}]
-        with pytest.raises(ValidationError, match="names members that are not this cluster"):
-            subject(bootstrap={"adopt": {**adopt, "volumes": others}})

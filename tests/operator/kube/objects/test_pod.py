@@ -77,7 +77,7 @@ def test_the_pod_has_a_name_in_dns_and_its_own_volume() -> None:
     ]
     assert claims == [subject().claim("demo-1")]
     adopted = build(adopting())["spec"]["volumes"][0]
-    assert adopted["persistentVolumeClaim"] == {"claimName": "old-1"}
+    assert adopted["persistentVolumeClaim"] == {"claimName": "demo-1-ffffffff"}
 
 
 def test_members_are_spread_but_a_small_cluster_still_starts() -> None:

@@ -1,0 +1,227 @@
+"""Finds out which cluster a resource stands for: a new one, or one that was retained.
+
+The decision (plan/adoption.py) has no place of its own. Each object of a resource has labels that
+repeat it, so the first object that is created settles it, and neither the loss of the status nor a
+crash can change it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from dwcp.wire.epoch_chain import read_records
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import EpochRecord, OlderFormatError, decode_genesis
+from dwcp_operator.errors import UndecidedError
+from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, SECRET, KubeApi
+from dwcp_operator.kube.objects import genesis, secrets
+from dwcp_operator.kube.objects.backup import RESTORE_LABEL
+from dwcp_operator.kube.objects.names import (
+    CLUSTER_ID_LABEL,
+    CLUSTER_LABEL,
+    MEMBER_LABEL,
+    RECOVERED_LABEL,
+    RESTORED_LABEL,
+    Object,
+    Subject,
+)
+from dwcp_operator.kube.objects.storage import is_original, is_unused
+from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
+from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.event_reasons import EventReason
+
+
+def label(resource: Mapping[str, Any], name: str) -> str | None:
+    """The value of a label."""
+    value: str | None = (resource["metadata"].get("labels") or {}).get(name)
+    return value
+
+
+def controller_of(resource: Mapping[str, Any]) -> str | None:
+    """The UID of the object's controller."""
+    owners = resource["metadata"].get("ownerReferences") or ()
+    return next((owner["uid"] for owner in owners if owner.get("controller")), None)
+
+
+def is_left(resource: Mapping[str, Any]) -> bool:
+    """True for an object that nobody controls, and that is not being deleted."""
+    return controller_of(resource) is None and "deletionTimestamp" not in resource["metadata"]
+
+
+# --- which cluster -------------------------------------------------------------------------------
+
+
+async def identify(
+    api: KubeApi, raw: Object, subject: Subject, objects: Sequence[Object]
+) -> Subject:
+    """The subject with its cluster's id. `objects` are all that have the cluster's label.
+
+    Raises ApiError, and UndecidedError if the user has to decide.
+    """
+    own, status = replace(subject, adopted_id=None), raw.get("status") or {}
+    for one in objects:
+        cluster_id = label(one, CLUSTER_ID_LABEL)
+        if cluster_id and (controller_of(one) == own.uid or cluster_id == own.cluster_id):
+            return _bound(subject, cluster_id, label(one, RECOVERED_LABEL))
+    if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
+        return own
+    # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
+    groups: dict[str, list[Object]] = defaultdict(list)
+    for one in filter(is_left, objects):
+        groups[label(one, CLUSTER_ID_LABEL) or ""].append(one)
+    if subject.cluster_id != own.cluster_id:
+        groups.setdefault(subject.cluster_id, [])  # only the status remembers it
+    groups.pop("", None)
+    described = [
+        await _describe(api, replace(own, adopted_id=cluster_id), groups[cluster_id])
+        for cluster_id in sorted(groups)
+    ]
+    start = decide(_new_resource(raw, own), [one for one in described if one is not None])
+    if isinstance(start, Doubt):
+        raise UndecidedError(start.message)
+    return _bound(subject, start.adopted_id or own.cluster_id, start.recovered_from)
+
+
+def _bound(subject: Subject, cluster_id: str, recovered_from: str | None) -> Subject:
+    if cluster_id != subject.cluster_id:  # the status was restored, and is about another cluster
+        subject = replace(subject, present=None, joining=())
+    adopted_id = None if cluster_id == subject.uid.replace("-", "") else cluster_id
+    return replace(subject, adopted_id=adopted_id, recovered_from=recovered_from)
+
+
+def _new_resource(raw: Object, subject: Subject) -> NewResource:
+    return NewResource(
+        namespace=subject.namespace,
+        name=subject.name,
+        uid=subject.uid,
+        answer=subject.cluster.metadata.annotations.get(BOOTSTRAP_ANNOTATION, ""),
+        has_backup=subject.cluster.spec.restore is not None,
+        is_restored=label(raw, RESTORED_LABEL) is not None,
+    )
+
+
+async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Retained | None:
+    """What is left of a cluster, or None if it ended before it could store anything."""
+    claims = [one for one in objects if one["kind"] == CLAIM.kind]
+    kept = await api.get(CONFIG_MAP, old.namespace, old.genesis_map)
+    if kept is None and claims and all(map(is_unused, claims)):
+        return None
+    volumes = member_claims(old, claims)
+    originals = frozenset(name for name, claim in volumes.items() if is_original(old, claim))
+    retained = Retained(
+        cluster_id=old.cluster_id,
+        originals=originals,
+        copies=frozenset(volumes) - originals,
+        recovered_from=next((label(claim, RECOVERED_LABEL) for claim in claims), None),
+    )
+    records = records_in(kept)
+    if kept is None or records is None:
+        problem = f"the ConfigMap {old.genesis_map} is missing or unreadable"
+        return replace(retained, obstacle=problem)
+    last = records[-1]
+    obstacle = _difference(old, last)
+    if not obstacle and await api.get(SECRET, old.namespace, old.client_keys_secret) is None:
+        obstacle = f"the Secret {old.client_keys_secret} is missing"
+    return replace(
+        retained,
+        members=tuple(member.name for member in last.members),
+        quorum=quorum(len(last.members), last.trust),
+        obstacle=obstacle,
+        has_other_backup=genesis.backup_of(old)
+        not in (b"", secrets.data_of(kept).get(genesis.BACKUP)),
+    )
+
+
+def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
+    """The claims that have the id of this cluster and the names that it gave them, by member."""
+    by_member = ((label(claim, MEMBER_LABEL) or "", claim) for claim in claims)
+    return {
+        member: claim
+        for member, claim in by_member
+        if label(claim, CLUSTER_ID_LABEL) == old.cluster_id
+        and claim["metadata"]["name"] == old.claim(member)
+    }
+
+
+def records_in(kept: Object | None) -> list[EpochRecord] | None:
+    """The records in a genesis ConfigMap, not verified yet; None if they cannot be read."""
+    data = {} if kept is None else secrets.data_of(kept)
+    try:
+        later = read_records(data[genesis.RECORDS]) if genesis.RECORDS in data else ()
+        return [decode_genesis(data[genesis.RECORD]).record, *(one.record for one in later)]
+    except (KeyError, OlderFormatError, msgspec.DecodeError):
+        return None
+
+
+def _difference(old: Subject, record: EpochRecord) -> str:
+    """A setting that cannot change, and that differs between the record and the resource."""
+    spec = old.cluster.spec
+    if record.namespace != old.namespace:
+        return f"it belongs to the namespace {record.namespace}"
+    if record.trust != spec.trust:
+        return f"its spec.trust was {record.trust}"
+    if record.parameters.fast_reads != spec.fast_reads:
+        return f"its spec.fastReads was {str(record.parameters.fast_reads).lower()}"
+    if all(client.name != spec.clients[0] for client in record.clients):
+        return f"it has no client {spec.clients[0]}, which is the first of spec.clients"
+    return ""
+
+
+def concerns(raw: Object, subject: Subject, claims: Sequence[Object]) -> Iterator[Concern]:
+    """Warnings about copied claims that arrived after this resource had settled on a cluster."""
+    resource, created = _new_resource(raw, subject), raw["metadata"].get("creationTimestamp", "")
+    copies = [claim for claim in claims if not is_original(subject, claim)]
+    again = "delete this resource and create it again: its status then says how"
+    if members := sorted(member_claims(subject, copies).keys() & {*subject.members}):
+        message = (
+            f"the volumes of {', '.join(members)} are copies and count as lost, because they may "
+            f"have forgotten votes. If no quorum is left, you can recover their data: {again}"
+        )
+        yield Concern(EventReason.RETAINED_VOLUMES, "Copied volumes unused", message)
+    late = {
+        (label(claim, CLUSTER_ID_LABEL) or "")[:TAG_LENGTH]
+        for claim in copies
+        if label(claim, CLUSTER_ID_LABEL) not in (subject.cluster_id, subject.recovered_from)
+        and not is_unused(claim)
+        and claim["metadata"].get("creationTimestamp", "") >= created
+    }
+    if late and not resource.choice:
+        message = (
+            f"volumes of the earlier cluster {', '.join(sorted(late))} were restored after this "
+            f"one had started without their data. To use them, {again}. To keep this cluster: "
+            f"{resource.command('new')}"
+        )
+        yield Concern(EventReason.RETAINED_VOLUMES, "Copied volumes unused", message)
+
+
+# --- objects without an owner --------------------------------------------------------------------
+
+
+def runs_on_a_copy(subject: Subject, pod: Object, objects: Sequence[Object]) -> bool:
+    """True for a member's Pod that a backup tool has created, or whose claim is a copy."""
+    volumes = pod["spec"].get("volumes", ())
+    mounted = {
+        one["persistentVolumeClaim"]["claimName"]
+        for one in volumes
+        if "persistentVolumeClaim" in one
+    }
+    claims = (one for one in objects if one["kind"] == CLAIM.kind)
+    originals = {claim["metadata"]["name"] for claim in claims if is_original(subject, claim)}
+    return label(pod, RESTORED_LABEL) is not None or not mounted & originals
+
+
+def is_leftover(subject: Subject, resource: Object) -> bool:
+    """True for an object of an earlier resource with this name that needs an owner or must go."""
+    is_named = subject.name in (label(resource, CLUSTER_LABEL), label(resource, RESTORE_LABEL))
+    is_ours = label(resource, CLUSTER_ID_LABEL) == subject.cluster_id
+    is_kept = resource["kind"] == CLAIM.kind or (
+        is_ours and (resource["kind"], resource["metadata"]["name"]) in subject.kept
+    )
+    has_id = label(resource, CLUSTER_ID_LABEL) or label(resource, RESTORE_LABEL)
+    return bool(has_id) and is_named and is_left(resource) and not is_kept

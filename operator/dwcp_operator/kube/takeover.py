@@ -1,0 +1,124 @@
+"""Takes over the objects that an earlier resource has left, or waits for the user's decision."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from typing import Final
+
+from dwcp_operator.cluster.observer import utc_now
+from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, DEPLOYMENT, POD, SECRET, ApiError
+from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, RECOVERED_LABEL, Object, Subject
+from dwcp_operator.kube.objects.storage import stamp_patch
+from dwcp_operator.kube.retained import is_left, runs_on_a_copy
+from dwcp_operator.kube.snapshot import Snapshot, subject_of
+from dwcp_operator.kube.writer import Writer
+from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.status.event_reasons import EventReason
+
+RESTORING_CONTAINER: Final = "restore-wait"
+"""Velero fills a Pod's volumes while this init container runs."""
+SUMMARY: Final = "Waiting for a decision"
+_WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
+
+Actions = Iterator[tuple[str, Awaitable[object]]]
+
+
+def actions(writer: Writer, events: Events, snapshot: Snapshot) -> Actions:
+    """Give the leftovers an owner, so that Pods keep running and Services keep their address.
+
+    Objects that hold the keys of another cluster, or of a copied member, are deleted instead.
+    """
+    subject = snapshot.subject
+    if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
+        note = f"the cluster {subject.cluster_id} continues on its retained volumes"
+        yield "event", events.post(subject, EventReason.VOLUMES_ADOPTED, note)
+    for one in snapshot.leftovers:
+        kind, name = one["kind"], one["metadata"]["name"]
+        if (kind, name) in snapshot.objects or kind not in _WITH_KEYS:
+            yield f"takeover of {kind} {name}", writer.merge(one, _owner_patch(subject, one))
+        elif not _is_being_restored(one):
+            yield f"removal of {kind} {name}", writer.delete(one)
+
+
+def stamps(writer: Writer, snapshot: Snapshot) -> Actions:
+    """Mark the claims as originals, once they can hold votes."""
+    subject = snapshot.subject
+    if snapshot.find(CONFIG_MAP, subject.genesis_map) is None:
+        return
+    for member in subject.everyone:
+        claim = snapshot.find(CLAIM, subject.claim(member))
+        if claim is not None and (patch := stamp_patch(claim)) is not None:
+            yield f"stamp of {subject.claim(member)}", writer.merge(claim, patch)
+
+
+async def wait(writer: Writer, events: Events, namespace: str, name: str, message: str) -> None:
+    """Show the question in the status, warn once, and stop members on copies. Raises ApiError."""
+    raw = await writer.api.get(CLUSTER, namespace, name)
+    if raw is None:
+        return
+    subject, before = subject_of(raw), raw.get("status") or {}
+    was_waiting = before.get("summary") == SUMMARY
+    since = before["conditions"][0]["lastTransitionTime"] if was_waiting else utc_now()
+    if (status := _waiting(subject, message, since).manifest()) != before:
+        try:
+            await writer.replace_status({**raw, "status": status})
+        except ApiError as error:
+            if not (error.is_conflict or error.is_missing):
+                raise
+            return
+    if not was_waiting:
+        # The commands may not fit into an Event.
+        command = f"kubectl describe dwcp {name} -n {namespace}"
+        note = f"{message.partition('. ')[0]}. To see your options: `{command}`"
+        await events.post(subject, EventReason.RETAINED_VOLUMES, note, kind="Warning")
+    if subject.cluster.paused:
+        return
+    pods = [*filter(is_left, await writer.api.list(POD, namespace, subject.selector))]
+    claims = await writer.api.list(CLAIM, namespace, subject.selector) if pods else []
+    for pod in pods:
+        if runs_on_a_copy(subject, pod, claims) and not _is_being_restored(pod):
+            await writer.delete(pod)
+
+
+def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
+    """It replaces a restored status, which would describe members that do not run."""
+    generation = subject.cluster.metadata.generation
+    conditions = tuple(
+        Condition(
+            type=kind,
+            status="True" if kind == "Degraded" else "False",
+            reason=str(EventReason.RETAINED_VOLUMES),
+            message=message[:4096] if kind == "Degraded" else "see the condition Degraded",
+            observed_generation=generation,
+            last_transition_time=since,
+        )
+        for kind in ("Available", "Progressing", "Degraded")
+    )
+    return ClusterStatus(
+        observed_generation=generation,
+        summary=SUMMARY,
+        cluster_id=subject.adopted_id,
+        conditions=conditions,
+    )
+
+
+def _is_being_restored(resource: Object) -> bool:
+    """True for a Pod whose deletion would abort the restore of its volume's files."""
+    containers = resource.get("spec", {}).get("initContainers", ())
+    is_pending = resource.get("status", {}).get("phase", "Pending") == "Pending"
+    return is_pending and any(one["name"] == RESTORING_CONTAINER for one in containers)
+
+
+def _owner_patch(subject: Subject, resource: Object) -> Object:
+    metadata = resource["metadata"]
+    return {
+        "metadata": {
+            "uid": metadata["uid"],
+            "ownerReferences": [*metadata.get("ownerReferences", ()), subject.owner()],
+            "labels": {
+                CLUSTER_ID_LABEL: subject.cluster_id,
+                RECOVERED_LABEL: subject.recovered_from,
+            },
+        }
+    }

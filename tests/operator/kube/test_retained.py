@@ -1,0 +1,311 @@
+"""A resource that is created again, against the fake API server. Members don't respond here."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+import aiohttp
+import pytest
+
+from dwcp.identity import Ed25519Signer
+from dwcp_operator.kube.api import KubeApi
+from dwcp_operator.kube.process.elector import LeaseLostError
+from dwcp_operator.kube.recovery import Reading, newest
+from support.kube import velero
+from support.kube.apiserver import ApiServer, Object, serving
+from support.kube.genesis_setup import (
+    IDENTITIES,
+    followed,
+    platform_of,
+    reconciler,
+    refreshed,
+    signed_by_all,
+    with_key,
+)
+from support.kube.rounds import condition, lease_lost_after, rounds, status_of
+from support.kube.subjects import UID, resource
+
+OLD, TAG = UID.replace("-", ""), UID[:8]
+NEW_UID = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
+LAST = ("demo-0", "demo-2", "demo-3", "demo-4")
+CLAIMS = "persistentvolumeclaims"
+BACKUP = {"backup": {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": "0" * 64}}
+
+
+@dataclass
+class Namespace:
+    server: ApiServer
+    api: KubeApi
+    http: aiohttp.ClientSession
+
+    def get(self, plural: str, name: str) -> Object:
+        return self.server.objects[plural, "shop", name]
+
+    async def run(self, count: int = 2) -> None:
+        """Run rounds of a new operator."""
+        loop = reconciler(self.api, self.http)
+        await rounds(loop, count)
+        await loop.close()
+
+    async def begin(self, **spec: Any) -> None:
+        """A cluster in which demo-4 has replaced demo-1."""
+        self.server.put("dwcpclusters", resource(**spec))
+        await self.run()
+        platform = platform_of(self.api)
+        genesis = await refreshed(platform)
+        await genesis.create(IDENTITIES)
+        assert genesis.signed is not None
+        assert genesis.chain is not None
+        genesis.collect(signed_by_all(genesis.signed))
+        await self.run(1)
+        key = Ed25519Signer(b"n" * 32).public_key
+        followed(genesis.chain, with_key(genesis.chain.current, 1, name="demo-4", identity=key))
+        await platform.read()
+        await platform.ensure_volume("demo-4")
+        await genesis.publish()
+        await self.run()
+        self.server.objects.pop(("pods", "shop", "demo-1"), None)
+
+    def delete(self, *, orphan: bool = False) -> None:
+        for place, one in list(self.server.objects.items()):
+            if place[0] == "events" or (one["metadata"].pop("ownerReferences", 0) and not orphan):
+                del self.server.objects[place]
+
+    def restore(self) -> None:
+        """Replace everything with what Velero would create."""
+        self.delete(orphan=True)
+        for place, one in list(self.server.objects.items()):
+            self.server.put(place[0], velero.restored(one, "shop"))
+
+    def create(self, **spec: Any) -> None:
+        raw = resource(**spec)
+        raw["metadata"]["uid"] = NEW_UID
+        self.server.put("dwcpclusters", raw)
+        self.server.writes.clear()
+
+    def answer(self, purpose: str) -> None:
+        """Do what the status suggests for this purpose."""
+        message = condition(self.server, "Degraded")["message"]
+        ((kind, key, value),) = re.findall(
+            f"{purpose}[^`]*`kubectl annotate (\\w+) [^`]* (\\S+)=(\\S+)`", message
+        )
+        for (plural, _, _), one in self.server.objects.items():
+            if plural == {"dwcp": "dwcpclusters", "pvc": CLAIMS}[kind]:
+                one["metadata"].setdefault("annotations", {})[key] = value
+
+    def mounted(self) -> set[str]:
+        pods = (self.get("pods", name) for name in self.server.names("pods"))
+        volumes = (volume for pod in pods for volume in pod["spec"]["volumes"])
+        return {
+            v["persistentVolumeClaim"]["claimName"] for v in volumes if "persistentVolumeClaim" in v
+        }
+
+    def assert_adopted(self) -> None:
+        assert status_of(self.server)["clusterId"] == OLD
+        assert self.mounted() == {f"{member}-{TAG}" for member in LAST}
+        assert not [w for w in self.server.writes if re.match(f"POST .*/{CLAIMS}", w)]
+
+    def assert_waiting(self, why: str) -> None:
+        assert why in condition(self.server, "Degraded")["message"]
+        assert condition(self.server, "Available")["status"] == "False"
+        (event,) = (one for place, one in self.server.objects.items() if place[0] == "events")
+        assert (event["type"], event["reason"]) == ("Warning", "RetainedVolumes")
+        assert not [w for w in self.server.writes if re.match("(POST|PATCH) (?!.*events)", w)]
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Namespace]:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        yield Namespace(server, api, http)
+
+
+async def test_the_last_members_start_once_their_old_pods_are_gone(shop: Namespace) -> None:
+    await shop.begin(gateway={})
+    authority = deepcopy(shop.get("secrets", "demo-gateway-ca")["data"])
+    old = deepcopy(shop.get("pods", "demo-2"))
+    shop.delete()
+    shop.server.put("pods", old)
+    shop.create(gateway={})
+    await shop.run(3)
+    assert shop.get("pods", "demo-2") == old
+    del shop.server.objects["pods", "shop", "demo-2"]
+    await shop.run(1)
+    shop.assert_adopted()
+    assert shop.get("secrets", "demo-gateway-ca")["data"] == authority
+    assert "demo-client" in shop.server.names("secrets")
+
+
+async def test_orphans_get_the_new_owner_and_keep_running(shop: Namespace) -> None:
+    await shop.begin()
+    shop.delete(orphan=True)
+    shop.create()
+    await shop.run()
+    shop.assert_adopted()
+    assert not [w for w in shop.server.writes if re.match("(POST|DELETE) .*/pods", w)]
+    for place in (("pods", "demo-4"), ("services", "demo"), ("secrets", "demo-client")):
+        assert [r["uid"] for r in shop.get(*place)["metadata"]["ownerReferences"]] == [NEW_UID]
+    assert "ownerReferences" not in shop.get("secrets", f"demo-{TAG}-admin")["metadata"]
+
+
+@pytest.mark.slow
+async def test_a_hibernated_cluster_is_adopted_without_starting_a_member(shop: Namespace) -> None:
+    await shop.begin()
+    shop.delete()
+    shop.create(hibernate=True)
+    await shop.run(3)
+    assert "demo-client" in shop.server.names("secrets")
+    assert not [w for w in shop.server.writes if "/pods" in w]
+
+
+@pytest.mark.slow
+async def test_the_backup_in_an_old_manifest_is_not_restored_again(shop: Namespace) -> None:
+    await shop.begin(bootstrap=BACKUP)
+    shop.delete()
+    shop.create(bootstrap={"backup": {**BACKUP["backup"], "file": "another.dwcpbackup"}})
+    await shop.run()
+    shop.assert_waiting("To start from spec.bootstrap.backup")
+    shop.create(bootstrap=BACKUP)
+    await shop.run(1)
+    shop.assert_adopted()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("spec", "gone", "why"),
+    [
+        ({"trust": "Crash", "replicas": 3}, None, "its spec.trust was Byzantine"),
+        ({"clients": ["other"]}, None, "it has no client other"),
+        ({}, ("secrets", f"demo-{TAG}-clients"), f"the Secret demo-{TAG}-clients is missing"),
+        ({}, ("configmaps", f"demo-{TAG}-genesis"), f"demo-{TAG}-genesis is missing"),
+        ({}, (CLAIMS, f"demo-4-{TAG}"), "3 original, 0 copied, 1 missing"),
+    ],
+)
+async def test_a_resource_waits_if_something_differs_or_is_missing(
+    shop: Namespace, spec: Object, gone: tuple[str, str] | None, why: str
+) -> None:
+    await shop.begin()
+    shop.delete()
+    if gone is not None:
+        del shop.server.objects[gone[0], "shop", gone[1]]
+    shop.create(**spec)
+    await shop.run()
+    shop.assert_waiting(why)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_begun", [True, False])
+async def test_volumes_that_are_being_deleted_or_were_never_used_do_not_count(
+    shop: Namespace, *, has_begun: bool
+) -> None:
+    if has_begun:
+        await shop.begin(storage={"reclaim": "Delete"})  # the garbage collector is late
+    else:
+        shop.server.put("dwcpclusters", resource())
+        await shop.run()
+        shop.delete()
+    shop.create()
+    await shop.run()
+    assert status_of(shop.server)["clusterId"] == NEW_UID.replace("-", "")
+
+
+@pytest.mark.slow
+async def test_copies_are_adopted_only_if_the_user_vouches_for_them(shop: Namespace) -> None:
+    await shop.begin()
+    status = status_of(shop.server)
+    shop.restore()
+    shop.get("pods", "demo-0")["spec"]["initContainers"] = [{"name": "restore-wait"}]
+    shop.create()
+    shop.get("dwcpclusters", "demo")["status"] = status
+    await shop.run(1)
+    await shop.run(1)
+    shop.assert_waiting("0 original, 4 copied")
+    assert "genesisHash" not in status_of(shop.server), "the restored status is not true"
+    assert shop.server.names("pods") == {"demo-0"}, "Velero still fills its volume"
+    shop.get("pods", "demo-0")["status"] = {"phase": "Running"}
+    shop.answer("To adopt it if")
+    await shop.run(3)
+    shop.assert_adopted()
+    assert "initContainers" not in shop.get("pods", "demo-0")["spec"]
+    claim = shop.get(CLAIMS, f"demo-4-{TAG}")["metadata"]
+    assert claim["annotations"]["dwcp.dev/original"] == claim["uid"]
+
+
+@pytest.mark.slow
+async def test_copies_that_arrive_late_are_reported_and_never_started(shop: Namespace) -> None:
+    await shop.begin()
+    copy = velero.restored(shop.get(CLAIMS, f"demo-2-{TAG}"), "shop")
+    shop.server.put(CLAIMS, copy)
+    del shop.server.objects["pods", "shop", "demo-2"]
+    await shop.run()
+    assert "demo-2" not in shop.server.names("pods")
+    assert "the volumes of demo-2 are copies" in condition(shop.server, "Degraded")["message"]
+
+    shop.server.objects.clear()
+    shop.create()
+    await shop.run()
+    shop.server.put(CLAIMS, copy)
+    await shop.run(1)
+    assert f"cluster {TAG} were restored after" in condition(shop.server, "Degraded")["message"]
+
+
+@pytest.mark.slow
+async def test_a_cluster_of_an_earlier_operator_keeps_its_volumes(shop: Namespace) -> None:
+    await shop.begin()
+    for name in shop.server.names(CLAIMS):
+        metadata = shop.get(CLAIMS, name)["metadata"]
+        metadata |= {"annotations": {}, "managedFields": [{"manager": "dwcp-operator"}]}
+    await shop.run(1)
+    shop.delete()
+    shop.create()
+    await shop.run(1)
+    shop.assert_adopted()
+
+
+def finish_readers(shop: Namespace, genesis_hash: str) -> None:
+    for member, index in zip(LAST, (7, 9, 8, 99), strict=True):
+        row = {"index": index, "documents": 0, "genesis": genesis_hash if index < 99 else "f" * 64}
+        ended = {"name": "backup", "state": {"terminated": {"message": json.dumps(row)}}}
+        reader = shop.get("pods", f"{member}-{TAG}-aaaaaaaa-read")
+        reader["status"] = {"phase": "Succeeded", "containerStatuses": [ended]}
+
+
+@pytest.mark.slow
+async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: Namespace) -> None:
+    await shop.begin()
+    genesis_hash = status_of(shop.server)["genesisHash"]
+    shop.restore()
+    shop.create()
+    await shop.run(1)
+    shop.answer("To recover")
+    for writes in range(1, 7):
+        doomed = reconciler(shop.api, shop.http, lease_lost_after(writes))
+        with suppress(LeaseLostError):
+            await rounds(doomed, 2)
+        await doomed.close()
+        shop.create()
+    await shop.run(3)
+    assert "demo-client" not in shop.server.names("secrets"), "it had the old keys"
+    assert "demo-restore" not in shop.server.names("pods"), "the volumes are still being read"
+    assert f"demo-1-{TAG}" not in shop.mounted(), "a former member"
+    assert "--restore" in shop.get("pods", "demo-0")["spec"]["containers"][0]["args"]
+    finish_readers(shop, genesis_hash)
+    await shop.run(1)
+    server = shop.get("pods", "demo-restore")["spec"]
+    assert {"claimName": f"demo-2-{TAG}", "readOnly": False} in [
+        volume.get("persistentVolumeClaim") for volume in server["volumes"]
+    ]
+    assert genesis_hash in server["containers"][0]["args"]
+
+
+def test_without_a_genesis_hash_most_volumes_must_agree() -> None:
+    honest = [Reading(5, 1, "a", "good"), Reading(5, 2, "b", "good")]
+    forged = Reading(99, 9, "c", "forged")
+    assert newest([*honest, forged], None) == honest[1]
+    assert newest([honest[0], forged], None) is None
+    assert newest([forged], "good") is None
