@@ -95,8 +95,8 @@ class KubeCluster:
         await self._kubectl("wait", self._resource, "--for=condition=Available", available)
         secrets = await self._kubectl("get", "secrets", "-o", "name")
         admin = next(name for name in secrets.split() if name.endswith("-admin"))
-        image = (await self._pods())[0]["spec"]["containers"][0]
-        pod = _client_pod(self._client, image, [f"{self._name}-client", admin.split("/")[1]])
+        member = (await self._pods())[0]["spec"]
+        pod = _client_pod(self._client, member, [f"{self._name}-client", admin.split("/")[1]])
         await self._kubectl("create", "-f", "-", stdin=pod)
         await self._kubectl("wait", f"pod/{self._client}", "--for=condition=Ready", available)
 
@@ -269,8 +269,9 @@ def _is_settled(resource: dict[str, Any], members: int) -> bool:
 
 
 def _client_pod(name: str, member: dict[str, Any], secrets: Sequence[str]) -> dict[str, Any]:
-    """The pod of the clients, from the image of a member's container."""
-    image = {key: member[key] for key in ("image", "imagePullPolicy", "securityContext")}
+    """The pod of the clients, with the image and the pull secrets of a member's pod."""
+    container = member["containers"][0]
+    image = {key: container[key] for key in ("image", "imagePullPolicy", "securityContext")}
     sources = [{"secret": {"name": secret}} for secret in secrets]
     return {
         "apiVersion": "v1",
@@ -279,6 +280,7 @@ def _client_pod(name: str, member: dict[str, Any], secrets: Sequence[str]) -> di
         "spec": {
             "automountServiceAccountToken": False,
             "terminationGracePeriodSeconds": 0,
+            "imagePullSecrets": member.get("imagePullSecrets", []),
             "securityContext": {
                 "runAsNonRoot": True,
                 "seccompProfile": {"type": "RuntimeDefault"},
