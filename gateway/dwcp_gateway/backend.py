@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from copy import copy
 from dataclasses import dataclass
 from functools import lru_cache
@@ -31,6 +32,8 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
 """The limit for a request that needs no credentials: signing in."""
 
+_HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
+
 _Response = TypeVar("_Response")
 
 
@@ -43,6 +46,7 @@ class _Shared:
     """What the backends of all callers of one client have in common."""
 
     address: str = ""
+    advertises_dialed: bool = False
     newest: int = 1
     last_watch_response: tuple[results.WatchResponse, WatchResponse] | None = None
 
@@ -72,9 +76,17 @@ class Backend:
         """The URL at which clients reach the gateway, or "" if it isn't known."""
         return self._shared.address
 
-    @address.setter
-    def address(self, address: str) -> None:
-        self._shared.address = address
+    def set_address(self, address: str, *, dialed: bool = False) -> None:
+        """Set that URL. With `dialed`, a caller gets the host and port that it has used instead."""
+        self._shared.address, self._shared.advertises_dialed = address, dialed
+
+    @property
+    def advertised(self) -> str:
+        """The URL at which this caller reaches the gateway, or "" if it isn't known."""
+        dialed = self.rights.caller.dialed
+        if self._shared.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed):
+            return f"{self.address.partition('://')[0]}://{dialed}"
+        return self.address
 
     @property
     def newest(self) -> int:

@@ -92,10 +92,10 @@ class Backends:
         rights = AccountRights(caller, base.accounts, base.client, client, base.timeout_ms)
         return base.limited_to(rights)
 
-    def set_address(self, address: str) -> None:
-        """Set the URL at which clients reach the gateway."""
+    def set_address(self, address: str, *, dialed: bool = False) -> None:
+        """See `Backend.set_address`."""
         for backend in {self.own, *self._by_client.values()}:
-            backend.address = address
+            backend.set_address(address, dialed=dialed)
 
 
 async def open_backends(

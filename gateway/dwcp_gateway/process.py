@@ -50,6 +50,7 @@ class Options:
     probes: tuple[str, int] | None = None
     users: Path | None = None
     workers: int = 1
+    advertise_dialed: bool = False
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -142,7 +143,7 @@ async def _serve(options: Options, mount: Mount, on_ready: Callable[[str], None]
             stack.push_async_callback(probes.close)
             await probes.start(*options.probes)
         url = url_of(options.listen[0], port, options.tls)
-        backends.set_address(options.advertise or url)
+        backends.set_address(options.advertise or url, dialed=options.advertise_dialed)
         on_ready(url)
         collect_rarely()
         await stop.wait()

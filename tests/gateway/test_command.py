@@ -121,6 +121,19 @@ async def test_a_watch_resumes_on_another_gateway_without_gaps(
     assert [revision for revision, _ in events] == list(range(events[0][0], events[0][0] + 6))
 
 
+async def test_members_are_listed_at_the_address_that_a_client_has_dialed(directory: Path) -> None:
+    inside = "http://inside:2379"
+    async with gateway_process(directory, "--advertise", inside, "--advertise-dialed") as gateway:
+        for dialed, url in {"[fd00::1]:31000": "http://[fd00::1]:31000", "no-port": inside}.items():
+            options = [("grpc.default_authority", dialed)]
+            async with grpc.aio.insecure_channel(gateway.address, options) as channel:
+                answer = await channel.unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
+            members = pb.MemberListResponse.FromString(answer).members
+            assert {tuple(member.clientURLs) for member in members} == {(url,)}
+        _, listed = await post(f"{gateway.url}/v3/cluster/member/list")
+        assert listed["members"][0]["clientURLs"] == [gateway.url]
+
+
 async def test_the_probes_port_serves_readiness_and_metrics(directory: Path) -> None:
     probes = f"127.0.0.1:{free_port()}"
     async with gateway_process(directory, "--probes", probes), asyncio.timeout(60):

@@ -56,6 +56,12 @@ class Address(click.ParamType[tuple[str, int]]):
     help="Where clients reach the gateway, if that isn't the address it listens on. Clients that "
     "ask for the members get this URL.",
 )
+@click.option(
+    "--advertise-dialed",
+    is_flag=True,
+    help="Give each client the address that it has connected to instead, if its request names it. "
+    "Use this if clients reach the gateway at different addresses.",
+)
 @timeout_option(7.0, "How long a request may take.", min_s=0.001, max_s=600)
 @TLS_OPTIONS
 @TLS_CLIENT_AUTHORITY
@@ -86,6 +92,7 @@ def gateway(
     data_dir: Path,
     listen: tuple[str, int],
     advertise: str,
+    advertise_dialed: bool,
     timeout_s: float,
     tls_certificate: Path | None,
     tls_key: Path | None,
@@ -104,7 +111,9 @@ def gateway(
     from dwcp_operator.local.gateway_process import run
 
     timeout_ms = int(timeout_s * 1000)
-    options = Options(data_dir, listen, advertise, timeout_ms, files, probes, users, workers)
+    options = Options(
+        data_dir, listen, advertise, timeout_ms, files, probes, users, workers, advertise_dialed
+    )
     sys.exit(run(options, actions=actions))
 
 

@@ -30,6 +30,8 @@ WAITING_MAX: Final = 64
 """The limit for one address's queued password checks. They are expensive, and open to anyone."""
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2
+DIALED_LENGTH_MAX: Final = 260
+"""A DNS name and a port."""
 
 NO_NAME: Final = "etcdserver: user name is empty"
 WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
@@ -37,14 +39,18 @@ INVALID_TOKEN: Final = "etcdserver: invalid auth token"  # noqa: S105 - a messag
 
 
 class Caller(Struct, frozen=True):
-    """A caller's token, its certificate's common name, and its IP address. Empty if missing."""
+    """A caller's token, its certificate's common name, and its IP address. Empty if missing.
+
+    `dialed` is the host and port to which the caller says that it has connected.
+    """
 
     token: str = ""
     common_name: str = ""
     address: str = ""
+    dialed: str = ""
 
 
-def caller_of(token: str, transport: asyncio.BaseTransport | None) -> Caller:
+def caller_of(token: str, transport: asyncio.BaseTransport | None, dialed: str = "") -> Caller:
     """The caller who sent this token over this connection."""
     if transport is None:
         return Caller(token)
@@ -52,7 +58,7 @@ def caller_of(token: str, transport: asyncio.BaseTransport | None) -> Caller:
     fields = (field for part in (certificate or {}).get("subject", ()) for field in part)
     common_name = next((value for key, value in fields if key == "commonName"), "")
     address = source_of(peer[0], lambda: transport.get_extra_info("sockname")[0]) if peer else ""
-    return Caller(token, common_name, address)
+    return Caller(token, common_name, address, dialed[:DIALED_LENGTH_MAX])
 
 
 class Tokens:

@@ -272,14 +272,13 @@ class _RpcConnection(Connection):
     def __init__(self, accept: Any, connections: set[_RpcConnection]) -> None:
         super().__init__(accept)
         self._connections = connections
-        self.without_token = Caller()
+        self.without_token: Caller | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         assert isinstance(transport, Accepted), "only a Listener makes these connections"
         self.port = transport
         self._connections.add(self)
-        self.without_token = caller_of("", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -345,10 +344,12 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
+    if (peer := stream.connection.without_token) is None:
+        dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
+        peer = stream.connection.without_token = caller_of("", stream.connection.port, dialed)
     if not token:
-        return stream.connection.without_token
-    peer = stream.connection.without_token
-    return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address)
+        return peer
+    return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address, peer.dialed)
 
 
 def decode(method: Method, data: bytes) -> Message:

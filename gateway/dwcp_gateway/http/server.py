@@ -228,7 +228,7 @@ async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.Strea
 
 def _caller(request: web.Request) -> Caller:
     """The caller's credentials. As in etcd, the Authorization header holds the bare token."""
-    return caller_of(request.headers.get("Authorization", ""), request.transport)
+    return caller_of(request.headers.get("Authorization", ""), request.transport, request.host)
 
 
 def _is_cross_origin(request: web.Request) -> bool:

@@ -134,7 +134,7 @@ async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListRe
 
     Replicas accept only signed envelopes, so etcd's clients must use the gateway.
     """
-    urls = [backend.address] if backend.address else []
+    urls = [backend.advertised] if backend.address else []
     listed = [
         pb.Member(
             ID=member_id_of(member.identity),

@@ -64,5 +64,5 @@ async def serving(
                 open_accounts(client, TIMEOUT_MS, b"secret", lambda: backend.newest)
             )
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
-        backend.address = f"http://127.0.0.1:{port}"
+        backend.set_address(f"http://127.0.0.1:{port}")
         yield backend, metrics
