@@ -113,6 +113,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "A change is under way",
     next: "Nothing to do. Each step waits until a quorum votes without the member that it restarts.",
   },
+  "NodesSpread False": {
+    tone: "warn",
+    title: "One node holds too many members",
+    next: "Spread the members over more nodes, so that the loss of one node doesn’t stop writes.",
+  },
   "ZonesSpread False": {
     tone: "warn",
     title: "One zone holds too many members",

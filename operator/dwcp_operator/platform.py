@@ -65,8 +65,18 @@ class Platform(Protocol):
     async def ensure_volume(self, name: str) -> None:
         """Create the member's volume, or grow it to the size in the resource."""
 
-    async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
-        """Start the member; it needs its one-time token unless it knows the published genesis."""
+    async def start_member(
+        self,
+        name: str,
+        template: PodTemplate,
+        *,
+        published: bool,
+        next_members: tuple[str, ...] = (),
+    ) -> None:
+        """Start the member; it needs its one-time token unless it knows the published genesis.
+
+        `next_members` are all members after a change that adds some, if one is under way.
+        """
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Stop the member so that it starts again from `template`; False if it was stopping."""

@@ -86,7 +86,7 @@ class Executor:
                 size = platform.state.cluster.spec.storage.size
                 await report(EventReason.VOLUME_GROWN, f"the volume of {member} grows to {size}")
             case steps.StartMember(member):
-                await platform.start_member(member, target.template, published=self._knows(member))
+                await self._start(member, seen, target)
             case steps.StopMember(member):
                 if await platform.stop_member(member):
                     await report(EventReason.MEMBER_STOPPED, f"{member} is stopped: spec.hibernate")
@@ -107,6 +107,15 @@ class Executor:
     def _knows(self, member: str) -> bool:
         """Whether a member already has the published genesis, and needs no token."""
         return self._genesis.published and member not in self._platform.state.joining
+
+    async def _start(self, member: str, seen: Situation, target: Rollout) -> None:
+        change = wanted_change(seen.desired, seen.observed)
+        await self._platform.start_member(
+            member,
+            target.template,
+            published=self._knows(member),
+            next_members=change.members if change is not None and change.joining else (),
+        )
 
     async def _restart(self, member: str, seen: Situation, target: Rollout) -> None:
         reason = roll_reason(target, seen.observed.member(member))

@@ -315,7 +315,14 @@ class KubePlatform:
         else:
             await self._writer.merge(claim, storage.growth_patch(subject, claim))
 
-    async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
+    async def start_member(
+        self,
+        name: str,
+        template: PodTemplate,
+        *,
+        published: bool,
+        next_members: tuple[str, ...] = (),
+    ) -> None:
         """Create the member's Pod. A Pod that has ended is deleted, and replaced next round."""
         subject, existing = self._subject, self._current.find(POD, name)
         if existing is not None:
@@ -326,6 +333,7 @@ class KubePlatform:
             raise TakenError(CLAIM.kind, subject.claim(name))
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
+        subject = replace(subject, next_members=next_members)
         body = pod(subject, name, self._settings.pod, template, with_token=not published)
         await self._writer.create_pod(body)
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")

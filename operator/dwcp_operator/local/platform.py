@@ -245,8 +245,16 @@ class LocalPlatform:
         self._file = msgspec.structs.replace(self._file, **changes)
         store_cluster(self._layout, self._file)
 
-    async def start_member(self, name: str, template: PodTemplate, *, published: bool) -> None:
+    async def start_member(
+        self,
+        name: str,
+        template: PodTemplate,
+        *,
+        published: bool,
+        next_members: tuple[str, ...] = (),
+    ) -> None:
         """Start the member's process."""
+        del next_members  # there is only one machine
         place, everyone = self._ports(name), self._everyone()
         assert place is not None, f"{name} has no ports: its volume comes first"
         if not published:

@@ -11,6 +11,7 @@ A member that fails while a new revision is rolled out stays: its successor woul
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
@@ -71,11 +72,7 @@ def leaving(
         ):
             reasons[member.name] = DepartureReason.FAILING
     staying = [member for member in members if member.name not in reasons]
-    surplus = len(staying) - desired.count
-    if surplus > 0:
-        # Those that do not vote go first, then the newest.
-        staying.sort(key=lambda member: member.name in good, reverse=True)
-        reasons |= dict.fromkeys((m.name for m in staying[-surplus:]), DepartureReason.FEWER)
+    reasons |= dict.fromkeys(_surplus(desired, staying, good), DepartureReason.FEWER)
     if not reasons and len(present) == desired.count:
         # As in a rolling update, give clients time to forget the old addresses.
         pause_ms = desired.rolling.steady_ms
@@ -85,6 +82,20 @@ def leaving(
         if (steady and desired.rolling.settled) or observed.joining:
             reasons |= _outdated(desired, observed, members, agreed)
     return reasons
+
+
+def _surplus(desired: Desired, members: list[MemberObserved], good: set[str]) -> list[str]:
+    """The members that leave when the cluster scales down: first non-voters, then the newest.
+
+    With a limit for each node, the fullest nodes lose members first. The limit shrinks with the
+    cluster, and a member above it could not restart on the node that has its volume.
+    """
+    staying = list(members)
+    while len(staying) > desired.count:
+        sharing = Counter(m.node for m in staying if desired.limits_nodes and m.node)
+        ranks = [(m.name not in good, sharing[m.node or ""], i) for i, m in enumerate(staying)]
+        del staying[max(ranks)[-1]]
+    return [member.name for member in members if member not in staying]
 
 
 def _has_failed(desired: Desired, member: MemberObserved) -> bool:

@@ -71,6 +71,7 @@ def desired(
         replace_after_ms=cluster.spec.replace_after_ms,
         storage_class=cluster.spec.storage.storage_class_name,
         require_tls=cluster.spec.tls is not None,
+        limits_nodes=cluster.spec.placement.node_spread == "Required",
         removals=cluster.removals,
         hand_over=cluster.metadata.annotations.get(HAND_OVER_ANNOTATION),
     )

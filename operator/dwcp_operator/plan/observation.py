@@ -72,6 +72,7 @@ class Desired:
     - `storage_class`: a member whose volume has a different class is replaced.
     - `require_tls`: a member that serves clients without TLS is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
+    - `limits_nodes`: no node may have more than f members, also after scaling down.
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the inputs that decide which mode runs.
@@ -94,6 +95,7 @@ class Desired:
     settings: tuple[str, ...] = ()
     mode: ModeRule = ModeRule()
     hand_over: str | None = None
+    limits_nodes: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,6 +88,7 @@ ConditionType = Literal[
     "ByzantineFault",
     "ModeSettled",
     "ZonesSpread",
+    "NodesSpread",
     "StoreFull",
     "Encrypted",
 ]
@@ -473,7 +474,7 @@ class ClusterStatus(Model):
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
     """Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled, ZonesSpread,
-    StoreFull, Encrypted."""
+    NodesSpread, StoreFull, Encrypted."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""

@@ -73,6 +73,9 @@ class Placement(Model):
     zones: Annotated[tuple[Zone, ...], Field(strict=False, max_length=ZONES_MAX)] = ()
     """Zones to which members are assigned round-robin. A cluster of four on four zones survives
     the loss of any zone. If absent, members are spread by the nodes' zone label."""
+    node_spread: Literal["Preferred", "Required"] = "Preferred"
+    """Required: a member's Pod stays Pending rather than run on a node that already has as many
+    members as the cluster may lose. Four members then need four nodes."""
 
     @model_validator(mode="after")
     def _zones_differ(self) -> Self:

@@ -71,6 +71,9 @@ class Reason(StrEnum):
     ZONES_SPREAD = "NoZoneHoldsTooMany"
     ZONE_TOO_FULL = "ZoneHoldsTooMany"
     ZONES_UNKNOWN = "ZonesUnknown"
+    NODES_SPREAD = "NoNodeHoldsTooMany"
+    NODE_TOO_FULL = "NodeHoldsTooMany"
+    NODES_UNKNOWN = "NodesUnknown"
     MODE_AGREED = "ModeAgreed"
     SWITCHING_MODE = "SwitchingMode"
     NO_AGREEMENT = "NoAgreement"
@@ -182,7 +185,8 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "QuorumAtRisk", _quorum_at_risk(seen)
     yield "ByzantineFault", _byzantine_fault(seen)
     yield "ModeSettled", _mode_settled(seen)
-    yield "ZonesSpread", _zones_spread(seen)
+    yield "ZonesSpread", _spread(seen, "zone")
+    yield "NodesSpread", _spread(seen, "node")
     yield "StoreFull", _store_full(seen)
     yield "Encrypted", _encrypted(seen)
 
@@ -430,21 +434,29 @@ def _encrypted(seen: Situation) -> Verdict:
     )
 
 
-def _zones_spread(seen: Situation) -> Verdict:
-    zones = {name: seen.observed.member(name).zone for name in seen.desired.members}
-    counts = Counter(zone for zone in zones.values() if zone is not None)
+_SPREAD_REASONS: Final = {
+    "zone": (Reason.ZONES_SPREAD, Reason.ZONE_TOO_FULL, Reason.ZONES_UNKNOWN),
+    "node": (Reason.NODES_SPREAD, Reason.NODE_TOO_FULL, Reason.NODES_UNKNOWN),
+}
+
+
+def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
+    """Whether the cluster survives the loss of any one zone, or node."""
+    spread, too_full, not_known = _SPREAD_REASONS[what]
+    places = {name: getattr(seen.observed.member(name), what) for name in seen.desired.members}
+    counts = Counter(place for place in places.values() if place is not None)
     bound = faulty_max(seen.n)
-    full = [f"{zone} holds {n}" for zone, n in sorted(counts.items()) if n > bound]
+    full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
         return (
             "False",
-            Reason.ZONE_TOO_FULL,
+            too_full,
             (
                 f"{', '.join(full)} of {seen.n} members, and {bound} may be lost at once: "
                 "its loss stops writes until it is back"
             ),
         )
-    unknown = [name for name, zone in zones.items() if zone is None]
+    unknown = [name for name, place in places.items() if place is None]
     if unknown:
-        return "Unknown", Reason.ZONES_UNKNOWN, f"the zones of {', '.join(unknown)} are not known"
-    return "True", Reason.ZONES_SPREAD, f"no zone holds more than {bound} of {seen.n} members"
+        return "Unknown", not_known, f"the {what}s of {', '.join(unknown)} are not known"
+    return "True", spread, f"no {what} holds more than {bound} of {seen.n} members"

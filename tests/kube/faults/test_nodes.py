@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 
 import pytest
 
@@ -46,6 +47,57 @@ def test_a_member_whose_node_is_gone_is_replaced(wide: Sandbox, make: Make, imag
     wide.start_node(places[victim])
     wide.wait_until(lambda: f"the end of {victim}" if victim in cluster.pods() else "", 60)
     assert lacking(cluster, expected) == ""
+
+
+def test_members_that_share_a_node_are_reported_and_can_be_forbidden(
+    wide: Sandbox, make: Make
+) -> None:
+    first = {"name": "first", "nodeSelector": {"kubernetes.io/hostname": wide.nodes[0].name}}
+    together = make("together", trust="Crash", replicas=3, placement={"zones": [first]})
+    together.wait_available(90)
+    together.wait_condition("NodesSpread", "NodeHoldsTooMany")
+    wide.wait_until(lambda: "; ".join(product.unhealthy(wide, together.namespace)), 30)
+    wide.kubectl("delete", "dwcpcluster", "together", together.where)
+
+    apart = make("apart", placement={"zones": [first], "nodeSpread": "Required"})
+
+    def undecided() -> str:
+        conditions = (
+            c for pod in apart.pods().values() for c in pod["status"].get("conditions", ())
+        )
+        states = sorted(c["status"] for c in conditions if c["type"] == "PodScheduled")
+        return "" if states == ["False"] * 3 + ["True"] else f"one Pod on the node, not {states}"
+
+    wide.wait_until(undecided, 60)
+    wide.kubectl("delete", "dwcpcluster", "apart", apart.where)
+
+
+def test_the_limit_for_each_node_holds_while_members_change(wide: Sandbox, make: Make) -> None:
+    """There is no spare node, so a new member must start beside the one that it replaces."""
+    wide.kubectl("label", "nodes", *(node.name for node in wide.nodes[:NODES]), "few=yes")
+    few = {"name": "few", "nodeSelector": {"few": "yes"}}
+    cluster = make("limited", placement={"zones": [few], "nodeSpread": "Required"})
+
+    def settled(count: int, without: str = "") -> list[int]:
+        """The number of members on each node, once there are this many."""
+
+        def missing() -> str:
+            status, pods = cluster.status(), cluster.pods()
+            done = status.get("ready") == f"{count}/{count}" and len(pods) == count
+            return "" if done and without not in pods else f"{count} members: {list(pods)}"
+
+        wide.wait_until(missing, 120)
+        cluster.wait_condition("NodesSpread", "NoNodeHoldsTooMany", 10)
+        return sorted(Counter(pod["spec"]["nodeName"] for pod in cluster.pods().values()).values())
+
+    assert settled(4) == [1, 1, 1, 1]
+    cluster.annotate("dwcp.dev/remove-members=limited-1")
+    assert settled(4, without="limited-1") == [1, 1, 1, 1]
+    cluster.scale(7)
+    assert settled(7) == [1, 2, 2, 2]
+    cluster.scale(4)
+    assert settled(4) == [1, 1, 1, 1]
+    wide.kubectl("delete", "dwcpcluster", "limited", cluster.where)
 
 
 def busy(sandbox: Sandbox, cluster: Cluster) -> set[str]:

@@ -87,7 +87,9 @@ def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     generation = raw["metadata"]["generation"]
     conditions = {c["type"]: c for c in raw["status"]["conditions"]}
     assert {c["observedGeneration"] for c in conditions.values()} == {generation}
-    wanted = HEALTHY | {"ZonesSpread": "Unknown"}
+    nodes = {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
+    spread = str(len(nodes) == len(raw["status"]["members"]))
+    wanted = HEALTHY | {"ZonesSpread": "Unknown", "NodesSpread": spread}
     assert {kind: c["status"] for kind, c in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
     assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]

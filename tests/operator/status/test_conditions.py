@@ -92,6 +92,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "ByzantineFault": ("False", "NoEvidence"),
         "ModeSettled": ("True", "ModeAgreed"),
         "ZonesSpread": ("Unknown", "ZonesUnknown"),
+        "NodesSpread": ("Unknown", "NodesUnknown"),
         "StoreFull": ("False", "HasSpace"),
         "Encrypted": ("Unknown", "Bootstrapping"),
     }
@@ -311,6 +312,18 @@ def test_a_zone_with_more_than_f_members_is_reported(
     zones: tuple[str | None, ...], verdict: tuple[str, str]
 ) -> None:
     assert verdicts(zoned(*zones))["ZonesSpread"] == verdict
+
+
+@pytest.mark.parametrize(
+    ("nodes", "verdict"),
+    [("abcd", ("True", "NoNodeHoldsTooMany")), ("abca", ("False", "NodeHoldsTooMany"))],
+)
+def test_a_node_with_more_than_f_members_changes_no_other_condition(
+    nodes: str, verdict: tuple[str, str]
+) -> None:
+    seen = observed(*[report()] * 4)
+    members = tuple(replace(m, node=node) for m, node in zip(seen.members, nodes, strict=True))
+    assert verdicts(replace(seen, members=members)) == verdicts(seen) | {"NodesSpread": verdict}
 
 
 def test_a_rolling_update_is_progressing_and_a_failed_one_needs_attention() -> None:

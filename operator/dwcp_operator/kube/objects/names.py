@@ -35,6 +35,7 @@ class Subject:
     members whose records have http:// addresses, because an earlier operator created them.
     `adopted_id` is the cluster's id if an earlier resource has created it. `recovered_from` is the
     id of the cluster whose volumes supplied its first state.
+    `next_members` are all members after a change that adds some, if the caller knows them.
     """
 
     cluster: DWCPCluster
@@ -45,6 +46,7 @@ class Subject:
     recovered_from: str | None = None
     domain: str = DEFAULT_DOMAIN
     plain: frozenset[str] = frozenset()
+    next_members: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, RESTORED_LABEL, Object, Subject
+from dwcp_operator.kube.objects.node_limit import node_limit
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
@@ -84,7 +85,10 @@ def pod(
             "enableServiceLinks": False,
             **settings.pod_fields(subject),
             **_placed(template.placement, member),
-            "topologySpreadConstraints": _spread(subject),
+            "topologySpreadConstraints": [
+                *_spread(subject),
+                *node_limit(subject, member, template.placement),
+            ],
             "affinity": anti_affinity(subject.selector),
             "containers": [_container(subject, member, settings, template, with_token=with_token)],
             "volumes": _volumes(subject, member, with_token=with_token),

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -203,3 +204,33 @@ def test_a_pod_names_the_copied_pull_secret_only_if_there_is_one() -> None:
     spec = build(subject(), PodSettings("dwcp:1", None, ("a", "b")))["spec"]
     assert spec["imagePullSecrets"] == [{"name": subject().pull_secret}]
     assert "imagePullSecrets" not in pod_of()["spec"]
+
+
+def node_limit_of(cluster: Subject, member: str) -> tuple[int, list[str]]:
+    """How many members a node may have, and which ones do not count."""
+    spec = pod(cluster, member, SETTINGS, cluster.cluster.template, with_token=False)["spec"]
+    (rule,) = (one for one in spec["topologySpreadConstraints"] if "minDomains" in one)
+    assert rule["whenUnsatisfiable"] == "DoNotSchedule"
+    others = rule["labelSelector"].get("matchExpressions", ())
+    return rule["maxSkew"], [name for one in others for name in one["values"]]
+
+
+@pytest.mark.parametrize(
+    ("trust", "replicas", "limit"),
+    [("Byzantine", 4, 1), ("Byzantine", 7, 2), ("Crash", 1, 1), ("Crash", 5, 2)],
+)
+def test_a_node_may_have_as_many_members_as_may_fail(trust: str, replicas: int, limit: int) -> None:
+    cluster = subject(trust=trust, replicas=replicas, placement={"nodeSpread": "Required"})
+    assert node_limit_of(cluster, "demo-0") == (limit, [])
+    assert "DoNotSchedule" not in str(pod_of(trust=trust, replicas=replicas))
+
+
+def test_only_members_of_one_epoch_count_against_a_node() -> None:
+    four = subject(placement={"nodeSpread": "Required"})
+    names = tuple(f"demo-{i}" for i in range(7))
+    replacing = replace(four, joining=("demo-4",), next_members=names[1:5])
+    assert node_limit_of(replacing, "demo-4") == (1, ["demo-0"])
+    assert node_limit_of(replacing, "demo-1") == (1, ["demo-0"])
+    assert node_limit_of(replacing, "demo-0") == (1, ["demo-4"])
+    growing = replace(four, joining=names[4:], next_members=names)
+    assert node_limit_of(growing, "demo-6") == (2, [])
