@@ -40,6 +40,7 @@ NOT_RUN = {
     ],
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
+    "how-to/gateway.md": ["etcdctl --endpoints https"],  # test_ipv6.py runs it with a node port
 }
 
 

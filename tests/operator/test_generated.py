@@ -157,7 +157,10 @@ def check_objects(subject: Subject) -> None:
     ]
     asked = subject.cluster.spec.gateway
     if asked is not None:
-        bodies += [gateway.service(subject), gateway.disruption_budget(subject)]
+        bodies += [
+            gateway.service(subject, subject.cluster.spec.gateway),
+            gateway.disruption_budget(subject),
+        ]
         bodies += [gateway.deployment(subject, asked, PodSettings("dwcp:1"))]
     for body in bodies:
         json.dumps(body, allow_nan=False)

@@ -328,6 +328,15 @@ spec:
                     x-kubernetes-list-type: map
                     x-kubernetes-list-map-keys:
                     - name
+                  nodeSpread:
+                    description: 'Required: a member''s Pod stays Pending rather than run on a node that
+                      already has as many members as the cluster may lose. Four members then need four
+                      nodes.'
+                    type: string
+                    default: Preferred
+                    enum:
+                    - Preferred
+                    - Required
               upgrade:
                 description: How a change of the image, resources or placement is rolled out. Kubernetes
                   only.
@@ -750,6 +759,82 @@ spec:
                             default: cert-manager.io
                             maxLength: 253
                             minLength: 1
+                  service:
+                    description: The gateways' Service, which can let clients outside Kubernetes connect.
+                    type: object
+                    default: {}
+                    properties:
+                      labels:
+                        description: Additional labels. If you remove one here, it is removed from the
+                          objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                          maxLength: 63
+                      annotations:
+                        description: Additional annotations. If you remove one here, it is removed from
+                          the objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                      type:
+                        description: NodePort and LoadBalancer let clients outside Kubernetes connect.
+                        type: string
+                        default: ClusterIP
+                        enum:
+                        - ClusterIP
+                        - NodePort
+                        - LoadBalancer
+                      certificateNames:
+                        description: 'More DNS names and IP addresses for the gateways'' certificate:
+                          those that outside clients use. No effect if you provide the certificate yourself.'
+                        type: array
+                        default: []
+                        maxItems: 32
+                        items:
+                          type: string
+                          pattern: ^(([*][.])?([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))$
+                          maxLength: 253
+                      nodePort:
+                        description: 'The port on each node. Absent: Kubernetes chooses one. No effect
+                          with ClusterIP.'
+                        type: integer
+                        maximum: 65535
+                        minimum: 1
+                      externalTrafficPolicy:
+                        description: With Local, gateways see the addresses of outside clients, but only
+                          nodes that run a gateway answer. No effect with ClusterIP.
+                        type: string
+                        default: Cluster
+                        enum:
+                        - Cluster
+                        - Local
+                      loadBalancerSourceRanges:
+                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
+                          Absent: all.'
+                        type: array
+                        default: []
+                        maxItems: 64
+                        items:
+                          type: string
+                          pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
+                          maxLength: 43
                   resources:
                     description: Compute resources of each gateway.
                     type: object
@@ -954,6 +1039,11 @@ spec:
                 || self.gateway.users.clients.all(c, c in self.clients)'
               message: 'spec.gateway.users names a client that is not in spec.clients: add it there, or
                 use another one'
+              reason: FieldValueInvalid
+            - rule: '!has(self.gateway) || self.gateway.service.type != ''NodePort'' || !has(self.gateway.service.loadBalancerSourceRanges)
+                || size(self.gateway.service.loadBalancerSourceRanges) == 0'
+              message: 'spec.gateway.service has loadBalancerSourceRanges, which do not protect a NodePort:
+                remove them, or use the type LoadBalancer'
               reason: FieldValueInvalid
             - rule: '!has(self.tls) || !has(self.tls.issuer) || has(self.tls.secretName)'
               message: 'spec.tls has an issuer but no secretName: name the Secret for the certificate'
@@ -1281,6 +1371,15 @@ spec:
                             x-kubernetes-list-type: map
                             x-kubernetes-list-map-keys:
                             - name
+                          nodeSpread:
+                            description: 'Required: a member''s Pod stays Pending rather than run on a
+                              node that already has as many members as the cluster may lose. Four members
+                              then need four nodes.'
+                            type: string
+                            default: Preferred
+                            enum:
+                            - Preferred
+                            - Required
                       features:
                         description: Parts of mode detection, each for a percentage of the members.
                         type: object
@@ -1470,8 +1569,16 @@ spec:
                 - endpoint
                 properties:
                   endpoint:
-                    description: The address of the gateways.
+                    description: The address of the gateways inside Kubernetes.
                     type: string
+                  externalEndpoints:
+                    description: The addresses of the load balancer, once it has any.
+                    type: array
+                    items:
+                      type: string
+                  nodePort:
+                    description: The gateways' port on the nodes, if the Service has one.
+                    type: integer
                   replicas:
                     description: Number of gateways.
                     type: integer
@@ -1627,7 +1734,7 @@ spec:
                 - name
               conditions:
                 description: Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled,
-                  ZonesSpread, StoreFull, Encrypted.
+                  ZonesSpread, NodesSpread, StoreFull, Encrypted.
                 type: array
                 default: []
                 items:
@@ -1652,6 +1759,7 @@ spec:
                       - ByzantineFault
                       - ModeSettled
                       - ZonesSpread
+                      - NodesSpread
                       - StoreFull
                       - Encrypted
                     status:

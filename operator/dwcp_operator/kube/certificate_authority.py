@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dwcp_operator.kube.objects.certificates import names_and_addresses
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, PRIVATE_KEY
 
 AUTHORITY_VALID: Final = timedelta(days=3650)
@@ -80,7 +81,7 @@ class Authority:
             )
         )
         if hosts:
-            alternative = x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts])
+            alternative = x509.SubjectAlternativeName(_alternative_names(hosts))
             builder = builder.add_extension(alternative, critical=False)
         certificate = builder.sign(self.key, hashes.SHA256())
         return {
@@ -132,16 +133,21 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
         key.public_key() != certificate.public_key()
         or certificate.not_valid_after_utc - now <= RENEWED
         or issuer.key_identifier != known
-        or _hosts(certificate) != set(hosts)
+        or _hosts(certificate) != set(_alternative_names(hosts))
     )
 
 
-def _hosts(certificate: x509.Certificate) -> set[str]:
+def _alternative_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
+    names, addresses = names_and_addresses(hosts)
+    return [*map(x509.DNSName, names), *map(x509.IPAddress, addresses)]
+
+
+def _hosts(certificate: x509.Certificate) -> set[x509.GeneralName]:
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
         return set()
-    return set(extension.value.get_values_for_type(x509.DNSName))
+    return set(extension.value)
 
 
 def _builder(

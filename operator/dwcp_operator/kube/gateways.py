@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Final
 
 from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, Kind
+from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret
 from dwcp_operator.kube.events import Events
@@ -21,7 +21,9 @@ from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
+from dwcp_operator.resource.gateway_service import NAMES_MAX
 from dwcp_operator.status.event_reasons import EventReason
+from dwcp_runtime.addresses import join_address
 
 NEEDED: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
@@ -63,16 +65,29 @@ def wanted_parts(asked: Gateway | None) -> frozenset[Part]:
 
 
 def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
-    """The gateways' status, from their Deployment."""
+    """The gateways' status, from their Deployment and Service."""
     if snapshot.subject.cluster.spec.gateway is None:
         return None
     deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
     status = deployment.get("status", {})
+    service = snapshot.find(SERVICE, snapshot.subject.gateway_name) or {}
+    ports = service.get("spec", {}).get("ports") or [{}]
+    outside = (f"https://{join_address(host, build.PORT)}" for host in _load_balancer(snapshot))
     return GatewayStatus(
         endpoint=build.endpoint(snapshot.subject),
+        external_endpoints=tuple(outside) or None,
+        node_port=ports[0].get("nodePort"),
         replicas=status.get("replicas", 0),
         ready=status.get("readyReplicas", 0),
     )
+
+
+def _load_balancer(snapshot: Snapshot) -> list[str]:
+    """The DNS names and IP addresses that the Service's load balancer has."""
+    service = snapshot.find(SERVICE, snapshot.subject.gateway_name) or {}
+    entries = service.get("status", {}).get("loadBalancer", {}).get("ingress") or ()
+    hosts = {entry.get(field) for entry in entries for field in ("hostname", "ip")}
+    return sorted(filter(None, hosts))[:NAMES_MAX]
 
 
 class Gateways:
@@ -116,7 +131,7 @@ class Gateways:
             case Part.CERTIFICATES:
                 await self._certificates(snapshot, asked)
             case Part.SERVICE:
-                await self._writer.ensure(snapshot, build.service(subject))
+                await self._service(snapshot, asked)
             case Part.DEPLOYMENT:
                 await self._deployment(snapshot, asked)
             case Part.BUDGET:
@@ -129,6 +144,19 @@ class Gateways:
         if part is Part.DEPLOYMENT:
             note = "the gateways are removed: spec.gateway does not ask for them"
             await self._events.post(snapshot.subject, EventReason.GATEWAY_REMOVED, note)
+
+    async def _service(self, snapshot: Snapshot, asked: Gateway) -> None:
+        """A Service that was deleted gets its node port back, unless another one has taken it."""
+        subject, last = snapshot.subject, snapshot.status.gateway if snapshot.status else None
+        if last and last.node_port and snapshot.find(SERVICE, subject.gateway_name) is None:
+            try:
+                await self._writer.ensure(snapshot, build.service(subject, asked, last.node_port))
+            except ApiError as error:
+                if error.reason != "Invalid":
+                    raise
+            else:
+                return
+        await self._writer.ensure(snapshot, build.service(subject, asked))
 
     async def _deployment(self, snapshot: Snapshot, asked: Gateway) -> None:
         subject, name = snapshot.subject, asked.tls.secret_name
@@ -163,7 +191,11 @@ class Gateways:
         subject = snapshot.subject
         user, *_ = build.clients(subject, asked)
         for what, name, hosts in (
-            ("tls", subject.gateway_name, build.names(subject)),
+            (
+                "tls",
+                subject.gateway_name,
+                (*build.names(subject, asked), *_load_balancer(snapshot)),
+            ),
             ("client", user, ()),
         ):
             secret = subject.gateway_secret(what)

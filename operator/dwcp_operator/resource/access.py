@@ -8,6 +8,7 @@ from typing import Annotated, Final, Self
 from pydantic import Field, model_validator
 
 from dwcp_operator.resource.fields import EMPTY, Label, Model, Time, Unique, refuse
+from dwcp_operator.resource.gateway_service import GatewayService
 from dwcp_operator.resource.pods import Resources
 
 CLIENTS_MAX: Final = 16
@@ -103,6 +104,8 @@ class Gateway(Model):
     tls: Tls = Field(default_factory=Tls, json_schema_extra=EMPTY)
     """The gateways' certificates. Without secretName, the operator creates them, and renews them 30
     days before they expire."""
+    service: GatewayService = Field(default_factory=GatewayService, json_schema_extra=EMPTY)
+    """The gateways' Service, which can let clients outside Kubernetes connect."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each gateway."""
 
@@ -174,7 +177,11 @@ class GatewayStatus(Model):
     """The status of the gateways."""
 
     endpoint: str
-    """The address of the gateways."""
+    """The address of the gateways inside Kubernetes."""
+    external_endpoints: Annotated[tuple[str, ...], Field(strict=False)] | None = None
+    """The addresses of the load balancer, once it has any."""
+    node_port: int | None = None
+    """The gateways' port on the nodes, if the Service has one."""
     replicas: int = 0
     """Number of gateways."""
     ready: int = 0

@@ -20,6 +20,7 @@ from dwcp_operator.resource import access, backup_store, backups, rules, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
+from dwcp_operator.resource.gateway_service import RANGES_UNUSED
 
 Schema = dict[str, Any]
 
@@ -353,6 +354,12 @@ def _access_rules() -> Iterator[Schema]:
         "!has(self.gateway) || !has(self.gateway.users) || !has(self.gateway.users.clients) || "
         "self.gateway.users.clients.all(c, c in self.clients)",
         f"spec.gateway.users {access.NO_CLIENT}",
+    )
+    ranges = "self.gateway.service.loadBalancerSourceRanges"
+    yield _rule(
+        "!has(self.gateway) || self.gateway.service.type != 'NodePort' || "
+        f"!has({ranges}) || size({ranges}) == 0",
+        f"spec.gateway.service {RANGES_UNUSED}",
     )
     for given, field in (("tls", "tls"), ("gateway", "gateway.tls")):  # the latter has a default
         tls = f"self.{field}"

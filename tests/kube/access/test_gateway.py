@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import base64
+import json
+import ssl
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dwcp_gateway.auth.passwords import hash_password
+from support.kube.outside import Outsider, gateway_field
 from support.kube.product import Cluster, Make, client_pod
 from support.sandbox.cluster import Sandbox
+from support.sandbox.layout import DNS_DOMAIN, IPV4
 from support.sandbox.shell import CommandError
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
@@ -109,6 +114,39 @@ def test_users_of_the_gateway_have_the_rights_of_its_client(cluster: Cluster) ->
     assert user(cluster, "web/a", kind="stranger") == "UNAVAILABLE"
 
 
+def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_path: Path) -> None:
+    sandbox, name = cluster.sandbox, "etcd.example.com"
+    node = sandbox.nodes[0].address(IPV4)
+    service = ("service", "guarded-gateway", cluster.where)
+    asked = {"type": "NodePort", "certificateNames": [name, node], "annotations": {"team": "a"}}
+    cluster.patch(gateway={"service": asked})
+    port, outsider = gateway_field(cluster, "nodePort"), Outsider(cluster, tmp_path)
+    assert sandbox.get(*service)["metadata"]["annotations"]["team"] == "a"
+    for covered in (name, node, f"guarded-gateway.{cluster.namespace}.svc.{DNS_DOMAIN}"):
+        outsider.wait_for(node, port, covered)
+    members = outsider.wait_for(node, port, name)
+    assert members[0]["clientURLs"] == [f"https://{name}:{port}"]
+    with pytest.raises(ssl.SSLCertVerificationError):
+        outsider.call(node, port, "other.example.com", "cluster/member/list")
+
+    sandbox.kubectl("delete", *service)
+    sandbox.wait(*service, "--for=create", timeout_s=90)
+    ranges = ["192.0.2.0/24"]
+    cluster.patch(gateway={"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ranges}})
+    sandbox.wait(*service, "--for=jsonpath={.spec.type}=LoadBalancer")
+    spec = sandbox.get(*service)["spec"]
+    assert (spec["ports"][0]["nodePort"], spec["loadBalancerSourceRanges"]) == (port, ranges)
+    assigned = json.dumps({"status": {"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}}})
+    sandbox.kubectl("patch", *service, "--subresource=status", f"--patch={assigned}")
+    assert gateway_field(cluster, "externalEndpoints") == ["https://lb.example:2379"]
+
+    cluster.patch(gateway={"service": None})
+    sandbox.wait(*service, "--for=jsonpath={.spec.type}=ClusterIP")
+    outside = {"nodePort", "externalEndpoints"}
+    sandbox.wait_until(lambda: ", ".join(outside & cluster.status()["gateway"].keys()), 30)
+    assert "team" not in sandbox.get(*service)["metadata"].get("annotations", {})
+
+
 def test_users_with_passwords_have_the_rights_of_their_own_clients(cluster: Cluster) -> None:
     people = {"users": f"ann:default:{hash_password('secret')}\n*:web:\n"}
     cluster.sandbox.apply(
@@ -181,6 +219,11 @@ def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox
         ({"gateway": {"anonymous": True}}, "allows anonymous users, but its client may write"),
         ({"access": [{"client": "nobody"}]}, "names a client that is not in spec.clients"),
         ({"access": [{"client": "default"}]}, "leaves no client with administrator rights"),
+        ({"gateway": {"service": {"certificateNames": ["a:1"]}}}, "certificateNames"),
+        (
+            {"gateway": {"service": {"type": "NodePort", "loadBalancerSourceRanges": ["::/0"]}}},
+            "do not protect a NodePort",
+        ),
         ({"gateway": {"client": "nobody"}}, "names a client that is not in spec.clients"),
         (
             {"gateway": {"users": {"secretName": "people", "clients": ["nobody"]}}},

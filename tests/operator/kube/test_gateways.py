@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.api import KubeApi
@@ -190,6 +191,34 @@ async def test_the_status_counts_ready_gateways() -> None:
         assert status.endpoint == "https://demo-gateway.shop.svc:2379"
         cluster.change()
         assert gateway_status(await cluster.snapshot()) is None
+
+
+async def test_the_certificate_follows_the_extra_names_and_the_load_balancer() -> None:
+    def covered() -> set[str]:
+        issued = x509.load_pem_x509_certificate(cluster.secret("demo-gateway-tls")["tls.crt"])
+        names = issued.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return {f"{type(name).__name__} {name.value}" for name in names}
+
+    async with stage(gateway={}) as cluster:
+        await cluster.round()
+        inside = covered()
+        asked = {"type": "LoadBalancer", "certificateNames": ["etcd.example", "FD00:0::1"]}
+        cluster.change(gateway={"service": asked})
+        service = cluster.server.objects["services", "shop", "demo-gateway"]
+        service["status"] = {"loadBalancer": {"ingress": [{"ip": "2001:db8::7"}]}}
+        await cluster.round()
+        extra = {"DNSName etcd.example", "IPAddress fd00::1", "IPAddress 2001:db8::7"}
+        assert covered() == inside | extra
+        status = gateway_status(await cluster.snapshot())
+        assert status is not None
+        assert status.external_endpoints == ("https://[2001:db8::7]:2379",)
+        issued = cluster.secret("demo-gateway-tls")
+        await cluster.round()
+        assert cluster.secret("demo-gateway-tls") == issued, "issued once"
+        cluster.change(gateway={})
+        del cluster.server.objects["services", "shop", "demo-gateway"]["status"]
+        await cluster.round()
+        assert covered() == inside
 
 
 def test_a_clients_secret_is_patched_only_with_missing_data() -> None:

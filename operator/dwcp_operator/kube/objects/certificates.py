@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.resource.access import Tls
@@ -22,11 +25,23 @@ def gateways(subject: Subject) -> Object:
     """The gateways' server certificate."""
     wanted = subject.cluster.spec.gateway
     assert wanted is not None, "asked for"
-    return _certificate(subject, subject.gateway_name, wanted.tls, gateway.names(subject))
+    return _certificate(subject, subject.gateway_name, wanted.tls, gateway.names(subject, wanted))
+
+
+def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Address | IPv6Address]]:
+    """The DNS names and the IP addresses among these hosts. Certificates list them separately."""
+    names, addresses = [], []
+    for host in dict.fromkeys(hosts):
+        try:
+            addresses.append(ip_address(host))
+        except ValueError:
+            names.append(host)
+    return names, addresses
 
 
 def _certificate(subject: Subject, name: str, tls: Tls, hosts: tuple[str, ...]) -> Object:
     assert tls.issuer is not None, "asked for"
+    dns_names, addresses = names_and_addresses(hosts)
     return {
         "apiVersion": "cert-manager.io/v1",
         "kind": "Certificate",
@@ -34,7 +49,8 @@ def _certificate(subject: Subject, name: str, tls: Tls, hosts: tuple[str, ...]) 
         "spec": {
             "secretName": tls.secret_name,
             "issuerRef": tls.issuer.model_dump(mode="json"),
-            "dnsNames": list(hosts),
+            "dnsNames": dns_names,
+            **({"ipAddresses": list(map(str, addresses))} if addresses else {}),
             "usages": ["digital signature", "server auth"],
             "privateKey": {"algorithm": "ECDSA", "size": 256, "rotationPolicy": "Always"},
         },

@@ -7,6 +7,7 @@ members' Services.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from ipaddress import ip_network
 from typing import Final
 
 from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject
@@ -33,8 +34,8 @@ _TLS_DIRECTORY: Final = "/run/dwcp-tls"
 _USERS: Final = {"name": "users", "mountPath": "/run/dwcp-users", "readOnly": True}
 
 
-def names(subject: Subject) -> tuple[str, ...]:
-    """The DNS names of the Service, which our certificates must cover."""
+def names(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
+    """The DNS names and IP addresses of the Service, which our certificates must cover."""
     service, namespace = subject.gateway_name, subject.namespace
     return (
         service,
@@ -42,6 +43,7 @@ def names(subject: Subject) -> tuple[str, ...]:
         f"{service}.{namespace}.svc",
         f"{service}.{namespace}.svc.{subject.domain}",
         "localhost",
+        *wanted.service.certificate_names,
     )
 
 
@@ -55,19 +57,26 @@ def selector(subject: Subject) -> dict[str, str]:
     return {GATEWAY_LABEL: subject.name}
 
 
-def service(subject: Subject) -> Object:
-    """The Service in front of the gateways that are ready."""
-    ports = [{"name": "client", "port": PORT, "targetPort": "client"}]
+def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None) -> Object:
+    """The Service in front of the gateways that are ready.
+
+    Without a node port in the resource or in `last_node_port`, Kubernetes chooses one and keeps it.
+    """
+    asked = wanted.service
+    port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
+    spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
+    if asked.type != "ClusterIP":
+        spec["externalTrafficPolicy"] = asked.external_traffic_policy
+        if node_port := asked.node_port or last_node_port:
+            port["nodePort"] = node_port
+    if asked.type == "LoadBalancer" and asked.load_balancer_source_ranges:
+        ranges = asked.load_balancer_source_ranges
+        spec["loadBalancerSourceRanges"] = [str(ip_network(one, strict=False)) for one in ranges]
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": subject.metadata(subject.gateway_name),
-        "spec": {
-            "type": "ClusterIP",
-            **ALL_FAMILIES,
-            "selector": selector(subject),
-            "ports": ports,
-        },
+        "metadata": asked.added_to(subject.metadata(subject.gateway_name)),
+        "spec": spec,
     }
 
 
@@ -190,6 +199,7 @@ def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
         *("--listen", f":{PORT}"),
         *("--probes", f":{PROBES_PORT}"),
         *("--advertise", endpoint(subject)),
+        "--advertise-dialed",  # the Service's name is of no use to clients outside Kubernetes
         *("--tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 from dwcp_operator.kube.objects import certificates
 from support.kube.subjects import UID, subject
 
@@ -23,3 +25,16 @@ def test_gateways_get_a_certificate_of_their_own() -> None:
     assert certificate["metadata"]["name"] == "demo-gateway"
     assert certificate["spec"]["issuerRef"]["kind"] == "Issuer"
     assert "demo-gateway.shop.svc" in certificate["spec"]["dnsNames"]
+
+
+def test_cert_manager_gets_the_cluster_domain_and_the_extra_names() -> None:
+    tls = {"secretName": "front", "issuer": {"name": "ca"}}
+    service = {"certificateNames": ["etcd.example", "192.0.2.7", "FD00:0::1"]}
+    one = replace(subject(gateway={"tls": tls, "service": service}), domain="k8s.example")
+    spec = certificates.gateways(one)["spec"]
+    assert spec["dnsNames"][-3:] == [
+        "demo-gateway.shop.svc.k8s.example",
+        "localhost",
+        "etcd.example",
+    ]
+    assert spec["ipAddresses"] == ["192.0.2.7", "fd00::1"]

@@ -35,7 +35,7 @@ def test_a_gateway_does_not_have_the_members_label() -> None:
     template = deployment_of(gateway={})["spec"]["template"]
     assert CLUSTER_LABEL not in template["metadata"]["labels"]
     assert build.selector(subject()).items() <= template["metadata"]["labels"].items()
-    assert build.service(subject())["spec"]["selector"] == build.selector(subject())
+    assert build.service(subject(), Gateway())["spec"]["selector"] == build.selector(subject())
 
 
 def test_users_need_a_certificate_unless_the_gateway_is_anonymous() -> None:
@@ -104,3 +104,22 @@ def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
 def test_a_drain_takes_one_gateway_at_a_time() -> None:
     assert build.disruption_budget(subject())["spec"]["maxUnavailable"] == 1
     assert Gateway().replicas == 2
+
+
+def test_the_service_has_only_the_fields_that_its_type_allows() -> None:
+    def service_of(kind: str) -> Object:
+        asked = {
+            "type": kind,
+            "nodePort": 32379,
+            "externalTrafficPolicy": "Local",
+            "loadBalancerSourceRanges": ["10.1.2.3/8"],
+            "annotations": {"example.com/internal": "true"},
+        }
+        return build.service(subject(), Gateway.model_validate({"service": asked}), 30000)
+
+    outside = service_of("LoadBalancer")
+    assert outside["metadata"]["annotations"] == {"example.com/internal": "true"}
+    assert outside["spec"]["ports"][0]["nodePort"] == 32379
+    assert outside["spec"]["externalTrafficPolicy"] == "Local"
+    assert outside["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
+    assert service_of("ClusterIP")["spec"] == build.service(subject(), Gateway())["spec"]

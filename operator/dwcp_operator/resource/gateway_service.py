@@ -1,0 +1,76 @@
+"""The resource's fields for the gateways' Service, through which outside clients connect."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, Literal, Self
+
+from pydantic import Field, model_validator
+
+from dwcp_operator.resource.fields import checked, refuse
+from dwcp_operator.resource.metadata import ExtraMetadata
+
+NAMES_MAX: Final = 32
+RANGES_MAX: Final = 64
+RANGES_UNUSED: Final = (
+    "has loadBalancerSourceRanges, which do not protect a NodePort: remove them, or use the type "
+    "LoadBalancer"
+)
+
+# Patterns, because CEL has no isIP and isCIDR in Kubernetes 1.30.
+_OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IPV4: Final = f"({_OCTET}[.]){{3}}{_OCTET}"
+_HEX: Final = "[0-9a-fA-F]{1,4}"
+_IPV6: Final = "|".join(
+    [
+        f"({_HEX}:){{7}}({_HEX}|:)",
+        *(f"({_HEX}:){{{before}}}((:{_HEX}){{1,{7 - before}}}|:)" for before in range(1, 7)),
+        f":((:{_HEX}){{1,7}}|:)",
+    ]
+)
+_REST: Final = "([a-z0-9-]{0,61}[a-z0-9])?"
+_NAME: Final = f"^(([*][.])?([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|{_IPV6})$"
+_RANGE: Final = f"^({_IPV4}/(3[0-2]|[12]?[0-9])|({_IPV6})/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$"
+
+
+def _name_problem(text: str) -> str | None:
+    advice = "write it like etcd.example.com or 192.0.2.7, in lower case and without a port"
+    return None if re.fullmatch(_NAME, text) else f"is not a DNS name or an IP address: {advice}"
+
+
+def _range_problem(text: str) -> str | None:
+    advice = "write it like 192.0.2.0/24 or 2001:db8::/32"
+    return None if re.fullmatch(_RANGE, text) else f"is not a range of addresses: {advice}"
+
+
+_Name = Annotated[
+    str, Field(max_length=253, json_schema_extra={"pattern": _NAME}), checked(_name_problem)
+]
+_Range = Annotated[
+    str, Field(max_length=43, json_schema_extra={"pattern": _RANGE}), checked(_range_problem)
+]
+
+
+class GatewayService(ExtraMetadata):
+    """The Service in front of the gateways."""
+
+    type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
+    """NodePort and LoadBalancer let clients outside Kubernetes connect."""
+    certificate_names: Annotated[tuple[_Name, ...], Field(strict=False, max_length=NAMES_MAX)] = ()
+    """More DNS names and IP addresses for the gateways' certificate: those that outside clients
+    use. No effect if you provide the certificate yourself."""
+    node_port: Annotated[int, Field(ge=1, le=65535)] | None = None
+    """The port on each node. Absent: Kubernetes chooses one. No effect with ClusterIP."""
+    external_traffic_policy: Literal["Cluster", "Local"] = "Cluster"
+    """With Local, gateways see the addresses of outside clients, but only nodes that run a gateway
+    answer. No effect with ClusterIP."""
+    load_balancer_source_ranges: Annotated[
+        tuple[_Range, ...], Field(strict=False, max_length=RANGES_MAX)
+    ] = ()
+    """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
+
+    @model_validator(mode="after")
+    def _ranges_protect(self) -> Self:
+        if self.type == "NodePort" and self.load_balancer_source_ranges:
+            refuse(RANGES_UNUSED)
+        return self
