@@ -23,22 +23,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import aiohttp
+import kopf
 import operator_scale as scale
 import psutil
+import uvloop
 import yaml
 from aiohttp import web
 
-from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster.reconciler import Reconciler
-from dwcp_operator.kube.api import CLUSTER, SECRET, ApiError, KubeApi
-from dwcp_operator.kube.events import Events
+import dwcp_operator.handlers  # noqa: F401 - registers the handlers
+from dwcp_operator.cluster import reconciler
+from dwcp_operator.kube.api import SECRET, ApiError, KubeApi
 from dwcp_operator.kube.objects.names import CLIENT_PORT, CLUSTER_LABEL
-from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.platform import KubePlatform, Settings
-from dwcp_operator.kube.process.dispatcher import Dispatcher
-from dwcp_operator.kube.process.watch import Wakes, watch
-from dwcp_operator.kube.writer import Writer
+from dwcp_operator.kube.process import operator
 from dwcp_replica.node.temporary_certificate import temporary_context
 from support.sandbox import binaries, bring_up, teardown
 from support.sandbox.cluster import Sandbox
@@ -71,7 +67,7 @@ class Counted(KubeApi):
     requests = 0
 
     async def _request(self, method: str, path: str, **parameters: Any) -> dict[str, Any]:
-        self.requests += 1
+        Counted.requests += 1
         return await super()._request(method, path, **parameters)
 
 
@@ -180,9 +176,9 @@ def objects(clusters: int) -> Iterator[dict[str, Any]]:
 
 
 async def prepare(api: KubeApi, clusters: int) -> None:
-    """Create the CRD, the node, the volumes and the resources."""
-    definition = yaml.safe_load((ROOT / "crds" / "dwcpclusters.yaml").read_text())
-    for body in (definition, *objects(clusters)):
+    """Create the CRDs, the node, the volumes and the resources."""
+    definitions = [yaml.safe_load(path.read_text()) for path in (ROOT / "crds").glob("dwcp*.yaml")]
+    for body in (*definitions, *objects(clusters)):
         path = PATHS[body["kind"]].format(body["metadata"].get("namespace"))
         for _ in range(40):
             try:
@@ -215,47 +211,34 @@ def process(*words: str, ready: bool = False) -> Iterator[None]:
 
 
 async def measure(clusters: int, seconds: float) -> dict[str, float]:
-    async with await Counted.connect() as api, await KubeApi.connect() as other:
-        assert isinstance(api, Counted)
+    """Run the operator's handlers in this process, as `python -m dwcp_operator` does."""
+    os.environ |= {"DWCP_LEASE_NAMESPACE": "default", "DWCP_HTTP_PORT": "0"}
+    operator.KubeApi, reconciler.RequestCheck = Counted, scale.PassingCheck
+    memo, stop = kopf.Memo(), asyncio.Event()
+    async with await KubeApi.connect() as other:
         await prepare(other, clusters)
-        async with aiohttp.ClientSession() as http:
-            return await observe((api, other), http, clusters, seconds)
+        running = asyncio.create_task(kopf.operator(clusterwide=True, memo=memo, stop_flag=stop))
+        try:
+            return await observe(other, memo, clusters, seconds)
+        finally:
+            stop.set()
+            await running
 
 
 async def observe(
-    apis: tuple[Counted, KubeApi], http: aiohttp.ClientSession, clusters: int, seconds: float
+    other: KubeApi, memo: kopf.Memo, clusters: int, seconds: float
 ) -> dict[str, float]:
-    (api, other), metrics = apis, OperatorMetrics()
-
-    def make(namespace: str, name: str) -> Reconciler:
-        platform = KubePlatform(
-            Writer(api, lambda: None),
-            Events(api, "scale"),
-            http,
-            metrics,
-            Settings(PodSettings("dwcp:1")),
-            namespace,
-            name,
-        )
-        return scale.reconciler(platform, http, metrics)
-
-    began, there = time.monotonic(), 0
-    async with asyncio.TaskGroup() as tasks:
-        dispatcher = Dispatcher(tasks, make, metrics)
-        tasks.create_task(dispatcher.list_forever(api, CLUSTER, ()))
-        tasks.create_task(watch(Wakes(dispatcher.wake, lambda *_: None), (), "scale"))
-        while (there := await scale.available(other)) < clusters:
-            assert time.monotonic() - began < PATIENCE_S, f"{there} of {clusters} are available"
-            await asyncio.sleep(2)
-        made_s = time.monotonic() - began
-        await asyncio.sleep(15)  # wait until the initial burst of rounds is over
-        metrics.rounds.clear()
-        me = psutil.Process()
-        before, cpu_s = api.requests, sum(me.cpu_times()[:2])
-        await asyncio.sleep(seconds)
-        asked, used_s = api.requests - before, sum(me.cpu_times()[:2]) - cpu_s
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:
-            task.cancel()
+    began = time.monotonic()
+    while (there := await scale.available(other)) < clusters:
+        assert time.monotonic() - began < PATIENCE_S, f"{there} of {clusters} are available"
+        await asyncio.sleep(2)
+    made_s = time.monotonic() - began
+    await asyncio.sleep(15)  # wait until the initial burst of rounds is over
+    metrics, me = memo.operator.metrics, psutil.Process()
+    metrics.rounds.clear()
+    before, cpu_s = Counted.requests, sum(me.cpu_times()[:2])
+    await asyncio.sleep(seconds)
+    asked, used_s = Counted.requests - before, sum(me.cpu_times()[:2]) - cpu_s
     return {
         "clusters": clusters,
         "available_s": round(made_s, 1),
@@ -314,7 +297,7 @@ def main() -> None:
         chosen = "--manage-nodes-with-annotation-selector=kwok.x-k8s.io/node=fake"
         running.enter_context(process(str(options.kwok), chosen, f"--cidr={NETWORK}"))
         running.enter_context(process(sys.executable, __file__, "--signer", ready=True))
-        row = asyncio.run(measure(options.clusters, options.seconds))
+        row = uvloop.run(measure(options.clusters, options.seconds))
     print(row, flush=True)
     if options.write is not None:
         options.write.write_text(scale.page([row], options.seconds, __doc__ or ""))

@@ -49,7 +49,7 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLIENT_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
-from dwcp_operator.kube.process.dispatcher import Dispatcher
+from dwcp_operator.kube.process.loops import Loops, Name
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.node.temporary_certificate import temporary_context
@@ -271,8 +271,10 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
             await api.create(resource(number))
         began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
-            dispatcher = Dispatcher(tasks, make, metrics)
-            tasks.create_task(dispatcher.list_forever(api, CLUSTER, ()))
+            loops = Loops(metrics)
+            for number in range(clusters):
+                name = Name(CLUSTER.kind, f"s{number}", f"c{number}")
+                tasks.create_task(loops.run(name, make(name.namespace, name.name)))
             while await available(api) < clusters:
                 await asyncio.sleep(1)
             made_s = time.monotonic() - began

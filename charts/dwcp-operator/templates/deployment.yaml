@@ -66,12 +66,14 @@ spec:
           ports:
             - name: http
               containerPort: 8080
+            - name: liveness
+              containerPort: 8081
           startupProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: liveness}
             periodSeconds: 1
             failureThreshold: 60
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: liveness}
             periodSeconds: 10
             timeoutSeconds: 5
           readinessProbe:

@@ -51,7 +51,7 @@ from dwcp_runtime.expiry import Validity
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 60.0
-"""The resync interval of an idle cluster. It catches changes that cause no event."""
+"""The resync interval of an idle cluster. It catches lost events, and changes of Secrets."""
 IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
 PROGRESS_S: Final = 10.0
@@ -112,7 +112,11 @@ class Reconciler:
         self._stale = True
 
     async def close(self) -> None:
-        """Cancel background work."""
+        """Cancel background work, and remove the cluster's metrics."""
+        self._export_certificates(exists=False)
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
         await self._agreed.close()
         await self._check.close()
         await self._observer.close()
@@ -253,7 +257,7 @@ class Reconciler:
             observed = replace(seen.observed, request=self._check.result)
             return self._status(replace(seen, observed=observed), target)
         finally:
-            await self.close()
+            await self._disconnect()
 
     async def observe(self) -> tuple[Observed, RecordChain] | None:
         """The planner's input and the verified records, for a preview. None without a genesis."""
@@ -291,6 +295,11 @@ class Reconciler:
         self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None
         if trouble:
             after = _with_trouble(before, after, trouble)
+        if after.summary == "Healthy" and (trouble or self._failed_rounds > 1):
+            # A single failure is usually a conflict with another writer.
+            after = after.model_copy(
+                update={"summary": "Repair failed" if trouble else "Repairing"}
+            )
         if before is not None and _without_progress(before) == _without_progress(after):
             same = _progress(before) == _progress(after)
             pause_s = self._progress_s * (LAST_SEEN_S / PROGRESS_S if same else 1)

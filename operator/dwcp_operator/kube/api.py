@@ -56,6 +56,11 @@ class ApiError(ActionError):
         return self.status in (400, 403, 422)
 
     @property
+    def is_invalid(self) -> bool:
+        """True when the object that would result does not pass validation."""
+        return self.status == 422
+
+    @property
     def is_missing(self) -> bool:
         """True when there is no such object or kind."""
         return self.status == 404
@@ -153,6 +158,10 @@ class KubeApi:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections."""
         await self._client.close()  # type: ignore[no-untyped-call]
 
     # --- reading ---------------------------------------------------------------------------
@@ -252,6 +261,18 @@ class KubeApi:
         assert "resourceVersion" in metadata, "what is replaced was read before"
         path = kind_of(body).path(metadata["namespace"], metadata["name"], subresource)
         return await self._request("put", path, body=body, field_manager=self._manager)
+
+    async def replace_spec(self, existing: Mapping[str, Any], spec: Object) -> Object:
+        """Replace the whole spec of an object, unless the object has changed since it was read."""
+        metadata = existing["metadata"]
+        changes = {"/metadata/resourceVersion": metadata["resourceVersion"], "/spec": spec}
+        return await self._request(
+            "patch",
+            kind_of(existing).path(metadata["namespace"], metadata["name"]),
+            body=[{"op": "replace", "path": path, "value": new} for path, new in changes.items()],
+            content_type="application/json-patch+json",
+            field_manager=self._manager,
+        )
 
     async def delete(self, existing: Mapping[str, Any]) -> None:
         """Delete exactly the object that was read. It is not an error if it is already gone."""

@@ -41,7 +41,7 @@ PERMIT_MS: Final = 900_000
 
 
 class BackupReconciler:
-    """Reconciles one DWCPBackup. Call `round` repeatedly (dispatcher.Loop)."""
+    """Reconciles one DWCPBackup. Call `round` repeatedly (loops.Loop)."""
 
     def __init__(
         self,
@@ -55,6 +55,7 @@ class BackupReconciler:
         self._settings = settings
         self._namespace = namespace
         self._name = name
+        self._uid: str | None = None
         self._deadline = metrics.backup_deadline
         self._labels: tuple[str, str, str] | None = None
 
@@ -74,6 +75,9 @@ class BackupReconciler:
         if raw is None or "deletionTimestamp" in raw["metadata"]:
             self._hide_deadline()
             return None
+        if self._uid not in (None, raw["metadata"]["uid"]):
+            return None  # a new resource with the same name has its own loop
+        self._uid = raw["metadata"]["uid"]
         plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
         try:
             wanted = DWCPBackup.model_validate(plain)

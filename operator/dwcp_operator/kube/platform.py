@@ -156,8 +156,9 @@ class KubePlatform:
         """
         # Look for unwanted objects once, and then for as long as any remain.
         extras = self._snapshot is None or has_optional_objects(self._snapshot)
+        api, before = self._writer.api, self._snapshot
         try:
-            snapshot = await read(self._writer.api, self._namespace, self._name, extras=extras)
+            snapshot = await read(api, self._namespace, self._name, extras=extras, before=before)
         except UndecidedError as doubt:
             await takeover.wait(self._writer, self._events, self._namespace, self._name, str(doubt))
             raise
@@ -237,6 +238,14 @@ class KubePlatform:
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
         yield "pull secret", self._pull_secret.reconcile(subject)
+        if subject.restores:
+            for body in (backup.restore_policy(subject), backup.restore_service(subject)):
+                yield f"{body['kind']} of the restore", self._writer.ensure(snapshot, body)
+        for existing, wanted in _created_once(snapshot):
+            yield (
+                f"labels of {wanted['name']}",
+                self._writer.ensure_labels(existing, wanted["labels"]),
+            )
         for action in self._optional.actions(snapshot):
             yield "objects for other programs", action
         for action in self._gateways.actions(snapshot, published=seen.begun):
@@ -559,11 +568,9 @@ class KubePlatform:
         return ServedBackup(Source.SERVING, accepted)
 
     async def serve_backup(self) -> None:
-        """Create the Pod and the Service that serve the backup."""
+        """Create the Pod that serves the backup, but never without its NetworkPolicy."""
         subject = self._subject
         await self._writer.ensure(self._current, backup.restore_policy(subject))
-        if self._current.find(SERVICE, subject.restore_name) is None:
-            await self._writer.create(backup.restore_service(subject))
         settings = self._settings.pod
         if self._current.find(POD, subject.restore_name) is not None:
             return
@@ -600,6 +607,19 @@ def _storage_size(snapshot: Snapshot) -> str | None:
     claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
     sizes = [c["spec"]["resources"]["requests"]["storage"] for c in claims if c is not None]
     return max(sizes, key=lambda size: size_bytes(size) or 0, default=None)
+
+
+def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
+    """The objects that are never applied again, each with the metadata that it must keep."""
+    subject = snapshot.subject
+    wanted = [(CONFIG_MAP, subject.metadata(subject.genesis_map))]
+    wanted += [(POD, backup.restore_metadata(subject))]
+    for member in subject.everyone:
+        wanted += [(POD, subject.metadata(member, member))]
+        wanted += [(CLAIM, subject.kept_metadata(subject.claim(member), member))]
+    for kind, metadata in wanted:
+        if (existing := snapshot.find(kind, metadata["name"])) is not None:
+            yield existing, metadata
 
 
 def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:

@@ -68,7 +68,7 @@ async def identify(
     for one in objects:
         cluster_id = label(one, CLUSTER_ID_LABEL)
         if cluster_id and (controller_of(one) == own.uid or cluster_id == own.cluster_id):
-            return _bound(subject, cluster_id, label(one, RECOVERED_LABEL))
+            return bound(subject, cluster_id, label(one, RECOVERED_LABEL))
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
     # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
@@ -85,10 +85,11 @@ async def identify(
     start = decide(_new_resource(raw, own), [one for one in described if one is not None])
     if isinstance(start, Doubt):
         raise UndecidedError(start.message)
-    return _bound(subject, start.adopted_id or own.cluster_id, start.recovered_from)
+    return bound(subject, start.adopted_id or own.cluster_id, start.recovered_from)
 
 
-def _bound(subject: Subject, cluster_id: str, recovered_from: str | None) -> Subject:
+def bound(subject: Subject, cluster_id: str, recovered_from: str | None) -> Subject:
+    """The subject with this cluster's id."""
     if cluster_id != subject.cluster_id:  # the status was restored, and is about another cluster
         subject = replace(subject, present=None, joining=())
     adopted_id = None if cluster_id == subject.uid.replace("-", "") else cluster_id

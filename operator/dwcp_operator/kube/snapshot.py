@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final
@@ -121,11 +121,14 @@ def subject_of(raw: Mapping[str, Any]) -> Subject:
         raise UnreadableError(f"{where}: {first['msg']}") from None
 
 
-async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) -> Snapshot | None:
+async def read(
+    api: KubeApi, namespace: str, name: str, *, extras: bool = True, before: Snapshot | None = None
+) -> Snapshot | None:
     """Take a snapshot, or return None if the resource is gone or being deleted.
 
-    With `extras`, also look for optional objects that the resource no longer asks for. Raises
-    ApiError if any part cannot be read, UndecidedError and UnreadableError.
+    With `extras`, also look for optional objects that the resource no longer asks for. The objects
+    of `before` stay ours if somebody changes their labels. Raises ApiError if any part cannot be
+    read, UndecidedError and UnreadableError.
     """
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
@@ -133,15 +136,21 @@ async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) 
     subject = subject_of(raw)
     lists = asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
     objects = [item for items in await lists for item in items]
-    subject = await retained.identify(api, raw, subject, objects)
+    earlier = list(before.objects.values()) if before else []
+    if before and subject.uid in map(retained.controller_of, earlier):
+        subject = retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
+    else:
+        subject, earlier = await retained.identify(api, raw, subject, objects), []
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
     by_name += gateway_objects(subject, only_asked=not extras)
     named = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
     theirs = asyncio.gather(*(api.get(SECRET, namespace, s) for s in _given(subject)))
     single, given = await asyncio.gather(named, theirs)
     objects += [item for item in single if item is not None]
-    by_key = {(o["kind"], o["metadata"]["name"]): o for o in objects}
-    ours = {key: o for key, o in by_key.items() if is_ours(subject, o, objects)}
+    unlisted = await _unlisted(api, subject, objects, earlier)
+    known, every = {o["metadata"]["uid"] for o in earlier}, objects + unlisted
+    ours = {_key(o): o for o in every if is_ours(subject, o, every, known)}
+    by_key = {_key(o): o for o in objects} | ours
     taken = frozenset(by_key.keys() - ours.keys())
     secrets = {secret["metadata"]["name"]: secret for secret in given if secret is not None}
     leftovers = tuple(o for o in by_key.values() if retained.is_leftover(subject, o))
@@ -149,7 +158,29 @@ async def read(api: KubeApi, namespace: str, name: str, *, extras: bool = True) 
     old = replace(subject, adopted_id=subject.recovered_from)
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
     concerns = tuple(retained.concerns(raw, subject, claims))
+    for one in ours.values():  # no longer needed, and they take much of an object's memory
+        one["metadata"].pop("managedFields", None)
     return Snapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
+
+
+def _key(resource: Object) -> Key:
+    return resource["kind"], resource["metadata"]["name"]
+
+
+async def _unlisted(
+    api: KubeApi, subject: Subject, listed: Sequence[Object], earlier: Sequence[Object]
+) -> list[Object]:
+    """Read by name what the lists lack: it may only have lost its label.
+
+    If a claim without the label counted as lost, its member would be replaced.
+    """
+    kinds = {kind.kind: kind for kind in _LISTED}
+    expected = {_key(o) for o in earlier if o["kind"] in kinds}
+    for member in subject.everyone:
+        expected |= {(POD.kind, member), (CLAIM.kind, subject.claim(member))}
+    keys = sorted(expected - set(map(_key, listed)))
+    objects = await asyncio.gather(*(api.get(kinds[k], subject.namespace, n) for k, n in keys))
+    return [one for one in objects if one is not None]
 
 
 async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
@@ -212,10 +243,13 @@ def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, s
     return [(DEPLOYMENT, subject.gateway_name), *secrets]
 
 
-def is_ours(subject: Subject, resource: Object, others: Sequence[Object] = ()) -> bool:
+def is_ours(
+    subject: Subject, resource: Object, others: Sequence[Object] = (), known: Collection[str] = ()
+) -> bool:
     """True for objects that this resource owns, and for those with its cluster id and no owner.
 
-    `others` must contain the claims if the object is a Pod.
+    `others` must contain the claims if the object is a Pod. `known` are the UIDs of objects that
+    were ours before: their labels do not matter.
     """
     if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
         return False  # its member could vote twice, so the volume counts as lost
@@ -224,5 +258,6 @@ def is_ours(subject: Subject, resource: Object, others: Sequence[Object] = ()) -
     if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
         return False
     # A deleted cluster may have had the same name. Only the id tells its objects from ours.
-    ids = (retained.label(resource, CLUSTER_LABEL), retained.label(resource, CLUSTER_ID_LABEL))
-    return ids == (subject.name, subject.cluster_id)
+    name, cluster_id = (retained.label(resource, one) for one in (CLUSTER_LABEL, CLUSTER_ID_LABEL))
+    is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id
+    return is_labelled or resource["metadata"]["uid"] in known

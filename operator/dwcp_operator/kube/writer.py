@@ -11,7 +11,7 @@ from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import ApiError, Kind, KubeApi, kind_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.resources import with_advice
-from dwcp_operator.kube.snapshot import Key, Snapshot
+from dwcp_operator.kube.snapshot import Key, Snapshot, is_ours
 
 
 class TakenError(ActionError):
@@ -62,14 +62,30 @@ class Writer:
         wanted = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
         if existing is None:
             # Server-side apply with force would take over an object of somebody else.
-            other = await self._api.get(kind, snapshot.subject.namespace, name)
-            if key in snapshot.taken or other is not None:
+            existing = await self._api.get(kind, snapshot.subject.namespace, name)
+            if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
         elif self._applied.get(key) == (wanted, existing["metadata"]["resourceVersion"]):
             return
         self._require()
-        applied = await self._api.apply(body)
+        try:
+            applied = await self._api.apply(body)
+        except ApiError as error:
+            if not error.is_invalid or existing is None or "spec" not in body:
+                raise
+            # Somebody added a field that excludes ours, such as another port with the same name.
+            self._require()
+            await self._api.replace_spec(existing, body["spec"])
+            self._require()
+            applied = await self._api.apply(body)
         self._applied[key] = (wanted, applied["metadata"]["resourceVersion"])
+
+    async def ensure_labels(self, existing: Mapping[str, Any], labels: Mapping[str, str]) -> None:
+        """Put back the labels that an object has lost. Raises ApiError."""
+        metadata = existing["metadata"]
+        is_right = labels.items() <= metadata.get("labels", {}).items()
+        if not is_right and "deletionTimestamp" not in metadata:
+            await self.merge(existing, {"metadata": {"uid": metadata["uid"], "labels": labels}})
 
     async def merge(self, existing: Mapping[str, Any], patch: Object) -> Object:
         """Change an object that was read, and return it. Raises ApiError."""

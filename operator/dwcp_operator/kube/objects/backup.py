@@ -10,6 +10,7 @@ from typing import Any, Final
 from dwcp_operator.kube.objects.names import (
     ALL_FAMILIES,
     MANAGER,
+    MANAGER_LABEL,
     ORIGIN_PORT,
     SERVE_PORT,
     Object,
@@ -63,7 +64,7 @@ class Attempt:
             "app.kubernetes.io/name": "dwcp",
             "app.kubernetes.io/component": "backup",
             "app.kubernetes.io/part-of": "dwcp",
-            "app.kubernetes.io/managed-by": MANAGER,
+            MANAGER_LABEL: MANAGER,
             BACKUP_LABEL: self.backup.metadata.name,
         }
         return {
@@ -132,10 +133,16 @@ def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> Non
         container["args"] += ["--until", str(source.until)]
 
 
+def restore_metadata(subject: Subject) -> Object:
+    """The metadata of the restore Pod. It lacks the members' label, since it is not a member."""
+    labels = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
+    return {**subject.metadata(subject.restore_name), "labels": labels | {MANAGER_LABEL: MANAGER}}
+
+
 def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
     """The Pod that verifies a member's volume, and describes it in its termination message."""
     metadata = subject.metadata(subject.reader(claim))
-    metadata["labels"] = {READER_LABEL: subject.name, "app.kubernetes.io/managed-by": MANAGER}
+    metadata["labels"] = {READER_LABEL: subject.name, MANAGER_LABEL: MANAGER}
     arguments = ["backup", "read-volume", _VOLUME, "--result", _RESULT]
     body = _pod(subject, metadata, arguments, [], [], settings)
     _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
@@ -181,10 +188,7 @@ def restore_pod(
     ]
     if source.time is not None:
         arguments += ["--at", source.time]
-    metadata = subject.metadata(subject.restore_name)
-    # not the members' label: this Pod must not count as a member
-    metadata["labels"] = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
-    body = _pod(subject, metadata, arguments, [], [], settings)
+    body = _pod(subject, restore_metadata(subject), arguments, [], [], settings)
     _add_store(body, source, read_only=True)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]

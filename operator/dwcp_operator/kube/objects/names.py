@@ -11,6 +11,8 @@ Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""
 
 MANAGER: Final = "dwcp-operator"
+MANAGER_LABEL: Final = "app.kubernetes.io/managed-by"
+"""The operator watches only objects on which this label is MANAGER."""
 CLUSTER_LABEL: Final = "dwcp.dev/cluster"
 CLUSTER_ID_LABEL: Final = "dwcp.dev/cluster-id"
 MEMBER_LABEL: Final = "dwcp.dev/member"
@@ -210,7 +212,7 @@ class Subject:
             "app.kubernetes.io/instance": self.name,
             "app.kubernetes.io/component": "member" if member is not None else "cluster",
             "app.kubernetes.io/part-of": "dwcp",
-            "app.kubernetes.io/managed-by": MANAGER,
+            MANAGER_LABEL: MANAGER,
             CLUSTER_LABEL: self.name,
             CLUSTER_ID_LABEL: self.cluster_id,
         }

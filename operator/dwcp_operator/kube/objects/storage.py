@@ -39,7 +39,7 @@ def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
     if stamp := _stamp(existing):
         return stamp in (metadata["uid"], subject.uid)
     # An earlier version of the operator has created it for this resource.
-    is_own: bool = metadata["labels"].get(CLUSTER_ID_LABEL) == subject.uid.replace("-", "")
+    is_own: bool = metadata.get("labels", {}).get(CLUSTER_ID_LABEL) == subject.uid.replace("-", "")
     return is_own and any(one["manager"] == MANAGER for one in metadata.get("managedFields", ()))
 
 

@@ -1,1 +1,1 @@
-"""The operator's process: leader election, watches, a worker per cluster, health checks."""
+"""What handlers.py is made of: options, the Lease, the loops, and the scope of the watches."""

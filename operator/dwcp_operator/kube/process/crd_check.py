@@ -6,11 +6,18 @@ server then silently drops unknown fields, and the status would lose what it mus
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
-from dwcp_operator.kube.api import CLUSTER, KubeApi
+from dwcp_operator.kube.api import CLUSTER, ApiError, KubeApi
 from dwcp_operator.resource import crds
+
+PUBLISHED_S: Final = 5.0
+"""The API server publishes a new schema with a short delay."""
+
+_log = logging.getLogger(__name__)
 
 
 def fields(schema: Mapping[str, Any], place: str = "") -> Iterator[str]:
@@ -32,3 +39,18 @@ async def dropped(api: KubeApi) -> tuple[str, ...]:
     if served is None:
         return ()
     return tuple(sorted(set(fields(crds.schema())) - set(fields(served))))
+
+
+async def warn_if_old(api: KubeApi) -> None:
+    """Log an error if the CRD is older than this operator in two checks."""
+    for _ in range(2):
+        await asyncio.sleep(PUBLISHED_S)
+        try:
+            lacking = await dropped(api)
+        except ApiError as error:
+            _log.warning("definition-unseen", extra={"detail": str(error)})
+            return
+        if not lacking:
+            return
+    detail = f"apply the CRDs of this version: the API server drops {', '.join(lacking)}"
+    _log.error("definition-old", extra={"detail": detail})

@@ -1,173 +1,196 @@
-"""The operator process: it takes the lease, watches, and runs a loop for each cluster."""
+"""What the handlers share: the connections, the Lease, the loops and the metrics."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import signal
+import os
+import sys
 import time
-from dataclasses import dataclass, replace
-from typing import Final
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn, Self
 
 import aiohttp
+from aiohttp import web
 
-from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
-from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError, KubeApi
+from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.platform import KubePlatform, Settings, detected
-from dwcp_operator.kube.process.crd_check import dropped
-from dwcp_operator.kube.process.dispatcher import Dispatcher
+from dwcp_operator.kube.platform import KubePlatform, detected
+from dwcp_operator.kube.process.crd_check import warn_if_old
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError
-from dwcp_operator.kube.process.health import Health, HealthServer
-from dwcp_operator.kube.process.watch import Wakes, watch
+from dwcp_operator.kube.process.loops import Loop, Loops, Name
+from dwcp_operator.kube.process.options import Options
+from dwcp_operator.kube.process.scope import RESOURCES, Scope, survey
 from dwcp_operator.kube.writer import Writer
+from dwcp_runtime.http_server import HttpServer, runner_of
 
 LEASE_NAME: Final = "dwcp-operator"
-EXIT_STOPPED: Final = 0
+EXIT_CRASHED: Final = 70
 EXIT_LEASE_LOST: Final = 75
-SERVED_EVERY_S: Final = 5.0
+SCOPE_EVERY_S: Final = 5.0
+STANDBY_CHECK_S: Final = 60.0
+"""How long a standby may keep the daemon of a deleted resource."""
+AGE_S_MAX: Final = 120.0
+"""Every request has a timeout, so a round that takes longer than this is stuck."""
+CONTACT_S_MAX: Final = 30.0
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """The options of the process. Empty `namespaces` means all namespaces."""
+class Health:
+    """The current health, with ages in seconds."""
 
-    identity: str
-    lease_namespace: str
-    namespaces: tuple[str, ...]
-    http_host: str
-    http_port: int
-    settings: Settings
+    leads: bool
+    age_s: float
+    contact_age_s: float
+    may_watch: bool = True
+
+    def problem(self) -> str | None:
+        """Why the process should be restarted. An unreachable API server is not a reason."""
+        if self.age_s > AGE_S_MAX:
+            return f"a cluster's last round ended {self.age_s:.0f} s ago"
+        return None
+
+    def why_not_ready(self) -> str | None:
+        """Why the operator is not ready."""
+        if self.contact_age_s > CONTACT_S_MAX:
+            return f"no response from the API server for {self.contact_age_s:.0f} s"
+        if not self.may_watch:
+            return "the operator lacks permissions: see watch-forbidden in its log"
+        return self.problem()
 
 
 class Operator:
-    """One operator process."""
+    """One operator process. It ends the process if it loses the Lease."""
 
-    def __init__(self, options: Options, api: KubeApi, http: aiohttp.ClientSession) -> None:
+    def __init__(self, options: Options, api: KubeApi, scope: Scope) -> None:
         self._options = options
+        self._settings = options.settings
         self._api = api
-        self._http = http
-        self._metrics = OperatorMetrics()
+        self._scope = scope
+        self._http = aiohttp.ClientSession()
         self._elector = Elector(api, options.lease_namespace, LEASE_NAME, options.identity)
-        self._dispatcher: Dispatcher | None = None
-        self._backups: Dispatcher | None = None
-        self._health = HealthServer(self.health, self._metrics)
-        self._stop = asyncio.Event()
+        self._leads = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self.metrics = OperatorMetrics()
+        self.loops = Loops(self.metrics)
+        app = web.Application()  # kopf serves one path, which is the liveness probe's
+        app.add_routes([web.get("/readyz", self._readyz), web.get("/metrics", self._render)])
+        self._server = HttpServer(runner_of(app, shutdown_s=0.5))
+
+    @classmethod
+    async def start(cls, options: Options, scope: Scope | None) -> Self:
+        """Start without waiting for the Lease. Raises OSError if the port is in use."""
+        api = await KubeApi.connect()
+        self = cls(options, api, scope or await survey(api))
+        await self._server.start(options.http_host, options.http_port)
+        works = (self._lead(), self._follow_scope(), warn_if_old(api))
+        self._tasks = [asyncio.create_task(_or_exit(work)) for work in works]
+        return self
+
+    async def stop(self) -> None:
+        """Release the Lease, and close the connections."""
+        self._leads.clear()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+        await self._elector.release()
+        await self._server.close()
+        await self._http.close()
+        await self._api.close()
+        _log.info("stopped")
+
+    async def reconcile(self, name: Name, is_deleted: Callable[[], bool]) -> None:
+        """Wait for the Lease, then run a resource's loop until the resource is gone."""
+        while not self._leads.is_set():
+            if is_deleted():
+                return
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._leads.wait(), STANDBY_CHECK_S)
+        try:
+            await self.loops.run(name, self._loop(name))
+        except LeaseLostError as error:
+            _exit_for(error)
+
+    def _loop(self, name: Name) -> Loop:
+        writer, where = Writer(self._api, self._elector.require), (name.namespace, name.name)
+        if name.kind == BACKUP.kind:
+            return BackupReconciler(writer, self._settings, self.metrics, *where)
+        events = Events(self._api, self._options.identity)
+        platform = KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
+        return Reconciler(platform, self._http, self.metrics)
+
+    async def _lead(self) -> None:
+        while True:
+            try:
+                self._settings = await detected(self._api, self._settings)
+                break
+            except ApiError as error:
+                _log.warning("api-unreachable", extra={"detail": str(error)})
+                await asyncio.sleep(SCOPE_EVERY_S)
+        await self._elector.acquire()
+        self._leads.set()
+        await self._elector.hold()
+
+    async def _follow_scope(self) -> None:
+        """Say what cannot be watched, and restart the process when that changes."""
+        if not {*RESOURCES}.isdisjoint(self._scope.missing):
+            detail = "apply the CRDs, or set the chart's crds.enabled"
+            _log.error("definition-missing", extra={"detail": detail})
+        for namespace, kind in self._scope.forbidden.items():
+            where = namespace or "all namespaces"
+            detail = f"the operator may not watch {kind.plural} in {where}: upgrade its chart"
+            _log.error("watch-forbidden", extra={"detail": detail})
+        while True:
+            await asyncio.sleep(SCOPE_EVERY_S)
+            try:
+                if await self._scope.has_grown(self._api):
+                    _log.info("restarting", extra={"detail": "there is more to watch"})
+                    # The identity stays the same, so the new program keeps the Lease.
+                    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
+            except ApiError as error:
+                _log.warning("api-unreachable", extra={"detail": str(error)})
+
+    # --- health ----------------------------------------------------------------------------------
 
     def health(self) -> Health:
         """The current health."""
         return Health(
             leads=self._elector.held,
-            age_s=self._age_s(),
+            age_s=self.loops.age_s(),
             contact_age_s=time.monotonic() - self._elector.contact_at,
+            may_watch=not {*(self._options.namespaces or [None])} <= self._scope.forbidden.keys(),
         )
 
-    def _age_s(self) -> float | None:
-        if self._dispatcher is None or self._backups is None:
-            return None
-        return max(self._dispatcher.age_s(), self._backups.age_s())
+    async def _readyz(self, _request: web.Request) -> web.Response:
+        problem = self.health().why_not_ready()
+        return web.Response(text=problem or "ok", status=503 if problem else 200)
 
-    async def run(self) -> int:
-        """Run until SIGTERM or SIGINT, and return the exit code. Re-raises errors of tasks."""
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop.set)
-        await self._health.start(self._options.http_host, self._options.http_port)
-        work, stop = asyncio.create_task(self._work()), asyncio.create_task(self._stop.wait())
-        try:
-            await asyncio.wait({work, stop}, return_when=asyncio.FIRST_COMPLETED)
-            if work.done():
-                return self._ended(work)
-        finally:
-            for task in (work, stop):
-                task.cancel()
-            await asyncio.wait({work, stop})
-            await self._health.close()
-        await self._elector.release()
-        _log.info("stopped")
-        return EXIT_STOPPED
-
-    def _ended(self, work: asyncio.Task[None]) -> int:
-        """The exit code for a lost lease. Re-raises any other error that ended the work."""
-        error = work.exception()
-        assert error is not None, "work goes on for ever"
-        if isinstance(error, BaseExceptionGroup) and error.split(LeaseLostError)[1] is None:
-            _log.error("lease-lost", extra={"detail": str(error.exceptions[0])})
-            return EXIT_LEASE_LOST
-        raise error
-
-    async def _work(self) -> None:
-        await self._elector.acquire()
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._elector.hold())
-            await self._wait_served()
-            tasks.create_task(self._check_definition())
-            self._dispatcher = Dispatcher(tasks, self._reconciler, self._metrics)
-            self._backups = Dispatcher(
-                tasks, self._backup_reconciler, self._metrics, count=self._metrics.backups
-            )
-            namespaces = self._options.namespaces
-            tasks.create_task(self._dispatcher.list_forever(self._api, CLUSTER, namespaces))
-            tasks.create_task(self._backups.list_forever(self._api, BACKUP, namespaces))
-            wakes = Wakes(self._dispatcher.wake, self._backups.wake)
-            tasks.create_task(watch(wakes, namespaces, self._options.identity))
-
-    async def _wait_served(self) -> None:
-        """Wait until the resource's definition is installed: kopf looks for it only once."""
-        logged = False
-        while True:
-            try:
-                if await self._api.serves(CLUSTER) and await self._api.serves(BACKUP):
-                    settings = await detected(self._api, self._options.settings)
-                    self._options = replace(self._options, settings=settings)
-                    return
-                if not logged:
-                    _log.error(
-                        "definition-missing",
-                        extra={"detail": "apply the CRDs, or set the chart's crds.enabled"},
-                    )
-                    logged = True
-            except ApiError as error:
-                _log.warning("api-unreachable", extra={"detail": str(error)})
-            await asyncio.sleep(SERVED_EVERY_S)
-
-    async def _check_definition(self) -> None:
-        """Warn if the CRD is older than this operator. Checks twice, because the API server
-        publishes a new schema with a short delay."""
-        for _ in range(2):
-            await asyncio.sleep(SERVED_EVERY_S)
-            try:
-                lacking = await dropped(self._api)
-            except ApiError as error:
-                _log.warning("definition-unseen", extra={"detail": str(error)})
-                return
-            if not lacking:
-                return
-        detail = f"apply the CRDs of this version: the API server drops {', '.join(lacking)}"
-        _log.error("definition-old", extra={"detail": detail})
-
-    def _reconciler(self, namespace: str, name: str) -> Reconciler:
-        platform = KubePlatform(
-            Writer(self._api, self._elector.require),
-            Events(self._api, self._options.identity),
-            self._http,
-            self._metrics,
-            self._options.settings,
-            namespace,
-            name,
-        )
-        return Reconciler(platform, self._http, self._metrics)
-
-    def _backup_reconciler(self, namespace: str, name: str) -> BackupReconciler:
-        writer = Writer(self._api, self._elector.require)
-        return BackupReconciler(writer, self._options.settings, self._metrics, namespace, name)
+    async def _render(self, _request: web.Request) -> web.Response:
+        health = self.health()
+        self.metrics.leads.set(health.leads)
+        self.metrics.age.set(health.age_s)
+        return web.Response(body=self.metrics.render(), headers={"Content-Type": CONTENT_TYPE})
 
 
-async def run(options: Options) -> int:
-    """Run the operator, and return the exit code."""
-    async with await KubeApi.connect() as api, aiohttp.ClientSession() as http:
-        return await Operator(options, api, http).run()
+async def _or_exit(work: Coroutine[Any, Any, None]) -> None:
+    """kopf does not supervise our tasks, and the operator must not run on without one."""
+    try:
+        await work
+    except Exception as error:  # noqa: BLE001 - it ends the process
+        _exit_for(error)
+
+
+def _exit_for(error: Exception) -> NoReturn:
+    """Exit at once. During an orderly stop, loops would go on while another operator acts."""
+    if isinstance(error, LeaseLostError):
+        _log.error("lease-lost", extra={"detail": str(error)})
+        os._exit(EXIT_LEASE_LOST)
+    _log.error("crashed", exc_info=error)
+    os._exit(EXIT_CRASHED)

@@ -69,7 +69,7 @@ rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
     verbs: [update]
-  # Pods that have lost their owner are patched to give them a new one.
+  # Pods that have lost their owner or their labels are patched.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, patch, delete]
@@ -84,31 +84,32 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, patch, delete]
+  # The operator watches only objects with its label, but RBAC cannot limit a watch by label.
   - apiGroups: [""]
     resources: [configmaps]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [""]
     resources: [serviceaccounts]
-    verbs: [get, list, create, patch]
+    verbs: [get, list, watch, create, patch]
   # Gateways are removed when spec.gateway is removed.
   - apiGroups: [""]
     resources: [services]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [apps]
     resources: [deployments]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
-    verbs: [get, list, create, patch]
+    verbs: [get, list, watch, create, patch]
   - apiGroups: [monitoring.coreos.com]
     resources: [podmonitors, prometheusrules]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [cert-manager.io]
     resources: [certificates]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
@@ -138,7 +139,7 @@ rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters/finalizers, dwcpbackups/finalizers]
     verbs: [update]
-  # Pods that have lost their owner are patched to give them a new one.
+  # Pods that have lost their owner or their labels are patched.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, create, patch, delete]
@@ -153,31 +154,32 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, patch, delete]
+  # The operator watches only objects with its label, but RBAC cannot limit a watch by label.
   - apiGroups: [""]
     resources: [configmaps]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [""]
     resources: [serviceaccounts]
-    verbs: [get, list, create, patch]
+    verbs: [get, list, watch, create, patch]
   # Gateways are removed when spec.gateway is removed.
   - apiGroups: [""]
     resources: [services]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [apps]
     resources: [deployments]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [policy]
     resources: [poddisruptionbudgets]
-    verbs: [get, list, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
-    verbs: [get, list, create, patch]
+    verbs: [get, list, watch, create, patch]
   - apiGroups: [monitoring.coreos.com]
     resources: [podmonitors, prometheusrules]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [cert-manager.io]
     resources: [certificates]
-    verbs: [get, create, patch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
@@ -348,12 +350,14 @@ spec:
           ports:
             - name: http
               containerPort: 8080
+            - name: liveness
+              containerPort: 8081
           startupProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: liveness}
             periodSeconds: 1
             failureThreshold: 60
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: liveness}
             periodSeconds: 10
             timeoutSeconds: 5
           readinessProbe:

@@ -14,22 +14,14 @@ def start(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_a_missing_option_is_named() -> None:
-    ended = start("-m", "dwcp_operator")
-    assert ended.returncode == 78
-    assert "--image" in ended.stderr
-
-
-@pytest.mark.slow
 def test_an_invalid_option_is_refused() -> None:
-    variables = {"DWCP_IMAGE": "x", "DWCP_IDENTITY": "x", "DWCP_LEASE_NAMESPACE": "x"}
-    ended = start("-m", "dwcp_operator", **variables, DWCP_VOLUME_ACCESS_MODE="ReadWriteMany")
+    ended = start("-m", "dwcp_operator", DWCP_VOLUME_ACCESS_MODE="ReadWriteMany")
     assert ended.returncode == 78
     assert "ReadWriteOncePod" in ended.stderr
 
 
 @pytest.mark.slow
 def test_optimised_python_is_refused() -> None:
-    ended = start("-O", "-m", "dwcp_operator", "--help")
+    ended = start("-O", "-m", "dwcp_operator")
     assert ended.returncode != 0
     assert "-O" in ended.stderr

@@ -1,0 +1,95 @@
+"""The operator's kopf handlers. To run them: `kopf run -A -m dwcp_operator.handlers`.
+
+Each cluster and each backup has a daemon. It runs a level-triggered loop: read, plan, act, write
+the status. Events only wake the loop. There are no create, update or delete handlers, and kopf
+writes nothing. docs/design/kopf.md explains why.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import kopf
+
+from dwcp_operator.kube.api import BACKUP, CLUSTER
+from dwcp_operator.kube.process import kopf_setup, ownership
+from dwcp_operator.kube.process.kopf_setup import daemon_without_finalizer, for_each
+from dwcp_operator.kube.process.loops import Name
+from dwcp_operator.kube.process.operator import Operator
+from dwcp_operator.kube.process.options import OptionError, from_environment
+from dwcp_operator.kube.process.scope import OWNED, RESOURCES
+
+# --- start-up and login --------------------------------------------------------------------------
+
+
+@kopf.on.startup()
+async def start(settings: kopf.OperatorSettings, memo: kopf.Memo, **_: Any) -> None:
+    """Configure kopf, serve the metrics, and begin to compete for the Lease."""
+    kopf_setup.configure(settings)
+    memo.first_lists = kopf_setup.FirstLists()
+    try:
+        memo.operator = await Operator.start(from_environment(), memo.get("scope"))
+    except (OptionError, OSError) as error:
+        raise kopf.PermanentError(str(error)) from None
+
+
+@kopf.on.login()
+def login(**arguments: Any) -> kopf.ConnectionInfo | None:
+    """Log in with the Pod's service account, or else with the developer's kubeconfig."""
+    return kopf.login_with_service_account(**arguments) or kopf.login_via_client(**arguments)
+
+
+# --- one loop for each resource ------------------------------------------------------------------
+
+
+@daemon_without_finalizer(CLUSTER)
+async def reconcile_cluster(namespace: str, name: str, memo: kopf.Memo, **_: Any) -> None:
+    """Reconcile a DWCPCluster until it is deleted. A standby first waits for the Lease."""
+    await memo.operator.reconcile(Name(CLUSTER.kind, namespace, name), lambda: memo.is_deleted)
+
+
+@daemon_without_finalizer(BACKUP)
+async def reconcile_backup(namespace: str, name: str, memo: kopf.Memo, **_: Any) -> None:
+    """Take the backups of a DWCPBackup until it is deleted."""
+    await memo.operator.reconcile(Name(BACKUP.kind, namespace, name), lambda: memo.is_deleted)
+
+
+# --- what each resource owns ---------------------------------------------------------------------
+
+
+@for_each(kopf.index, *RESOURCES, *OWNED)
+async def owned(body: kopf.Body, memo: kopf.Memo, **_: Any) -> dict[Name, str]:
+    """Index the versions of a resource and of its Pods, Services and other objects."""
+    await memo.first_lists.wait()
+    owner = ownership.owner_of(body)
+    return {} if owner is None else {owner: ownership.version_of(body)}
+
+
+@for_each(kopf.on.event, *RESOURCES, *OWNED)
+async def wake(
+    event: kopf.RawEvent, owned: kopf.Index[Name, str], memo: kopf.Memo, **_: Any
+) -> None:
+    """Wake the owner's loop if its entry in the index has changed."""
+    memo.is_deleted = event["type"] == "DELETED"  # each object has its own copy of the memo
+    # The previous owner too: the change may have removed the label that names it.
+    before, memo.owner = memo.get("owner"), ownership.owner_of(event["object"])
+    for owner in {before, memo.owner} - {None}:
+        memo.operator.loops.notice(owner, owned.get(owner, ()))
+
+
+# --- probes and clean-up -------------------------------------------------------------------------
+
+
+@kopf.on.probe(id="operator")
+async def check_loops(memo: kopf.Memo, **_: Any) -> dict[str, object]:
+    """Fail the liveness probe if a loop hangs or keeps crashing."""
+    health = memo.operator.health()
+    if problem := health.problem():
+        raise kopf.PermanentError(problem)
+    return {"leader": health.leads, "lastReconcileAgeS": round(health.age_s, 1)}
+
+
+@kopf.on.cleanup()
+async def stop(memo: kopf.Memo, **_: Any) -> None:
+    """Release the Lease, so that a standby takes over at once. kopf has stopped the daemons."""
+    await memo.operator.stop()

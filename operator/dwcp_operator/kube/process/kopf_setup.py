@@ -1,0 +1,101 @@
+"""kopf's settings, and what handlers.py needs to adapt kopf's decorators."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+import kopf
+
+from dwcp_operator.kube.api import Kind
+from dwcp_operator.kube.objects.names import MANAGER, MANAGER_LABEL
+from dwcp_operator.kube.process.scope import OWNED
+
+RETRY_S: Final = 2.0
+CANCEL_S: Final = 2.0
+"""How long kopf waits for a daemon that it has cancelled."""
+QUIET_S_MIN: Final = 0.5
+QUIET_S_PER_OBJECT: Final = 0.001
+FIRST_LISTS_S_MAX: Final = 30.0
+
+Handler = TypeVar("Handler", bound=Callable[..., Any])
+
+
+def configure(settings: kopf.OperatorSettings) -> None:
+    """Filter the watches on the server, time out silent ones, and keep kopf from writing."""
+    for kind in OWNED:
+        settings.watching.label_selectors[_selector(kind)] = f"{MANAGER_LABEL}={MANAGER}"
+    settings.watching.server_timeout = 300
+    settings.watching.client_timeout = 310
+    settings.networking.request_timeout = 30
+    settings.networking.connect_timeout = 30
+    # By default kopf exits after a minute without the API server, and then restarts get slower.
+    settings.networking.error_backoffs = itertools.repeat(RETRY_S)
+    settings.execution.default_backoff = RETRY_S
+    settings.queueing.idle_timeout = 1.0  # an idle object's task costs memory
+    settings.scanning.disabled = True  # it would download every CRD: see scope.py
+    settings.peering.standalone = True  # we use a Lease
+    settings.posting.enabled = False
+    settings.persistence.progress_storage = kopf.MultiProgressStorage([])
+    settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])
+
+
+class FirstLists:
+    """Holds the index handlers at start-up until no more objects arrive, then releases them all.
+
+    Until all kinds are listed, kopf wakes every indexed object for each new one. With 200 clusters
+    that takes minutes of processor time. Objects that wait here are not woken.
+    """
+
+    def __init__(self) -> None:
+        self._arrived = asyncio.Event()
+        self._count = 0
+
+    async def wait(self) -> None:
+        """Return when the first lists have arrived, and at once from then on."""
+        self._count += 1
+        if self._count > 1:
+            await self._arrived.wait()
+            return
+        counted, deadline = 0, time.monotonic() + FIRST_LISTS_S_MAX
+        while counted < self._count and time.monotonic() < deadline:
+            counted = self._count
+            await asyncio.sleep(QUIET_S_MIN + min(counted * QUIET_S_PER_OBJECT, 2.0))
+        self._arrived.set()
+
+
+def for_each(decorator: Callable[..., Any], *kinds: Kind) -> Callable[[Handler], Handler]:
+    """Apply one of kopf's decorators once for each kind."""
+
+    def register(handler: Handler) -> Handler:
+        for kind in kinds:
+            decorator(*_selector(kind))(handler)
+        return handler
+
+    return register
+
+
+def daemon_without_finalizer(kind: Kind) -> Callable[[Handler], Handler]:
+    """`@kopf.daemon`, for a daemon that returns by itself when its resource is gone.
+
+    With a finalizer, nobody could delete a cluster or its namespace while the operator is down.
+    kopf has a flag for this on each handler but no argument that sets it, so this is the one place
+    where we use a private attribute. If kopf changes it, importing handlers.py fails.
+    """
+
+    def register(handler: Handler) -> Handler:
+        kopf.daemon(*_selector(kind), cancellation_timeout=CANCEL_S)(handler)
+        daemons = kopf.get_default_registry()._spawning._handlers
+        daemons[-1] = replace(daemons[-1], requires_finalizer=False)
+        return handler
+
+    return register
+
+
+def _selector(kind: Kind) -> tuple[str, str, str]:
+    group, _, version = kind.api_version.rpartition("/")
+    return group, version, kind.plural

@@ -1,0 +1,151 @@
+"""The pace of the reconcile loops: when each runs its next round, and whether one hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
+
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
+
+ROUNDS_MAX: Final = 8
+"""The limit for concurrent rounds. It protects the API server after a restart."""
+ERROR_S_MIN: Final = 0.5
+ERROR_S_MAX: Final = 10.0
+IDLE_S_MIN: Final = 1.0
+"""A loop that waits this long for its next round counts as idle."""
+IDLE_ROUNDS_PER_S: Final = 40
+"""The limit for all idle loops together: with 200 clusters, each is checked every 5 s. Events and
+running changes are not limited."""
+
+_log = logging.getLogger(__name__)
+
+
+class Name(NamedTuple):
+    """A DWCPCluster or a DWCPBackup."""
+
+    kind: str
+    namespace: str
+    name: str
+
+
+class Loop(Protocol):
+    """The loop of one resource: a Reconciler."""
+
+    def touch(self) -> None:
+        """Read everything in the next round."""
+        ...
+
+    async def round(self) -> float | None:
+        """One round; seconds until the next, or None when the resource is gone."""
+        ...
+
+    async def close(self) -> None:
+        """End its background tasks and connections."""
+        ...
+
+
+@dataclass(slots=True)
+class _Running:
+    """One running loop. `beat` is when its last round ended."""
+
+    beat: float
+    versions: int | None = None
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Loops:
+    """The running loops. kopf's daemons call `run`, and its event handler calls `notice`."""
+
+    def __init__(
+        self, metrics: OperatorMetrics, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._counts = {CLUSTER.kind: metrics.clusters, BACKUP.kind: metrics.backups}
+        self._slots = asyncio.Semaphore(ROUNDS_MAX)
+        self._running: dict[Name, _Running] = {}
+        self._crashed: dict[Name, float] = {}
+        """The last beat of each loop that has crashed and finished no round since."""
+
+    def notice(self, name: Name, versions: Iterable[str]) -> None:
+        """Start a round that reads everything, unless these versions were noticed before.
+
+        The index only says when to read. It can lag behind our own writes, and a claim that seems
+        to be missing would get its member replaced.
+        """
+        current = frozenset(versions)
+        if not current:
+            self._crashed.pop(name, None)
+        running = self._running.get(name)
+        if running is not None and running.versions != hash(current):
+            running.versions = hash(current)
+            running.woken.set()
+
+    def age_s(self) -> float:
+        """Seconds since the slowest loop's last round ended. An API error ends a round too."""
+        beats = [*self._crashed.values(), *(one.beat for one in self._running.values())]
+        return self._clock() - min(beats) if beats else 0.0
+
+    async def run(self, name: Name, loop: Loop) -> None:
+        """Run rounds until the resource is gone. Raises what a round raises, except ApiError."""
+        # A recreated resource gets a new daemon while the old one may still be in a round.
+        while (previous := self._running.get(name)) is not None:
+            previous.woken.set()
+            await previous.ended.wait()
+        self._running[name] = running = _Running(self._clock())
+        self._counts[name.kind].inc()
+        try:
+            await self._rounds(name, loop, running)
+        except Exception as error:
+            self._metrics.errors.labels(type(error).__name__).inc()
+            self._crashed.setdefault(name, running.beat)
+            raise
+        finally:
+            try:
+                await loop.close()
+            finally:
+                del self._running[name]
+                self._counts[name.kind].dec()
+                running.ended.set()
+
+    async def _rounds(self, name: Name, loop: Loop, running: _Running) -> None:
+        errors = 0
+        while True:
+            async with self._slots:
+                if running.woken.is_set():
+                    running.woken.clear()
+                    loop.touch()
+                delay_s, errors = await self._round(name, loop, errors)
+            running.beat = self._clock()
+            self._crashed.pop(name, None)
+            if delay_s is None:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._spread(delay_s)):
+                    await running.woken.wait()
+
+    def _spread(self, delay_s: float) -> float:
+        """Space out idle rounds, so that their total cost does not grow with the clusters."""
+        if delay_s < IDLE_S_MIN:
+            return delay_s
+        clusters = sum(name.kind == CLUSTER.kind for name in self._running)
+        return max(delay_s, clusters / IDLE_ROUNDS_PER_S)
+
+    async def _round(self, name: Name, loop: Loop, errors: int) -> tuple[float | None, int]:
+        """Run one round. Returns the delay until the next, and the count of failures in a row."""
+        try:
+            return await loop.round(), 0
+        except ApiError as error:
+            reason = error.reason if error.status else "NoAnswer"
+            self._metrics.errors.labels(reason[:64]).inc()
+            where = f"{name.namespace}/{name.name}"
+            _log.warning("round-failed", extra={"cluster": where, "detail": str(error)})
+            loop.touch()
+            return min(ERROR_S_MIN * 2 ** min(errors, 6), ERROR_S_MAX), errors + 1

@@ -1,0 +1,66 @@
+"""What the operator can watch: the kinds that the API server serves, where it has permission.
+
+kopf decides what to watch once, at start-up. It could follow changes only by watching all CRDs and
+namespaces, which takes much memory and cluster-wide permissions. So the operator checks what it
+lacked at start-up, and restarts when that becomes available.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from dwcp_operator.kube import api as kinds
+from dwcp_operator.kube.api import ApiError, Kind, KubeApi
+
+RESOURCES: Final = (kinds.CLUSTER, kinds.BACKUP)
+OPTIONAL: Final = (kinds.POD_MONITOR, kinds.PROMETHEUS_RULE, kinds.CERTIFICATE)
+OWNED: Final = (
+    kinds.POD,
+    kinds.CLAIM,
+    kinds.SERVICE,
+    kinds.ACCOUNT,
+    kinds.CONFIG_MAP,
+    kinds.BUDGET,
+    kinds.POLICY,
+    kinds.DEPLOYMENT,
+    *OPTIONAL,
+)
+"""Every kind that the operator creates for a resource, except Secrets: it may not list them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """What cannot be watched. The namespace None stands for all namespaces."""
+
+    is_known: bool = True
+    """False if the API server did not answer."""
+    missing: tuple[Kind, ...] = ()
+    forbidden: Mapping[str | None, Kind] = field(default_factory=dict)
+    """By namespace, one kind that the operator may not watch there."""
+
+    async def has_grown(self, api: KubeApi) -> bool:
+        """Whether more can be watched now. Raises ApiError."""
+        if not self.is_known:
+            await api.serves(kinds.CLUSTER)
+            return True
+        checks = [api.serves(kind) for kind in self.missing]
+        checks += [api.may("watch", kind, where or "") for where, kind in self.forbidden.items()]
+        return any(await asyncio.gather(*checks))
+
+
+async def survey(api: KubeApi, namespaces: Collection[str | None] = ()) -> Scope:
+    """Ask the API server which kinds it serves, and whether we may watch them in `namespaces`."""
+    try:
+        missing = tuple([kind for kind in (*RESOURCES, *OPTIONAL) if not await api.serves(kind)])
+        served = [kind for kind in (*RESOURCES, *OWNED) if kind not in missing]
+        forbidden: dict[str | None, Kind] = {}
+        for where in namespaces:
+            answers = await asyncio.gather(*(api.may("watch", k, where or "") for k in served))
+            if not all(answers):
+                forbidden[where] = served[answers.index(False)]
+    except ApiError:
+        return Scope(is_known=False)
+    return Scope(missing=missing, forbidden=forbidden)

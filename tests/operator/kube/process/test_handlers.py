@@ -1,0 +1,132 @@
+"""The whole operator as a process, on the fake API server."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from dwcp_operator.kube.api import POD_MONITOR
+from dwcp_operator.kube.process.kopf_setup import FirstLists
+from dwcp_operator.kube.process.ownership import version_of
+from dwcp_operator.kube.process.scope import OWNED, RESOURCES
+from support.kube.apiserver import Object, merged
+from support.kube.subjects import resource
+from support.kube.watched import WatchedApiServer, serving_watches
+from support.replica.ports import free_port
+from support.replica.wait import until
+
+LEASE = ("leases", "dwcp-system", "dwcp-operator")
+DEMO = ("dwcpclusters", "shop", "demo")
+START_S = 60
+
+
+@pytest.fixture
+async def server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[WatchedApiServer]:
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
+    async with serving_watches(tmp_path / "kubeconfig") as server:
+        server.put("dwcpclusters", resource())
+        yield server
+
+
+@asynccontextmanager
+async def operator(*words: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    env = {k: v for k, v in os.environ.items() if not k.startswith("DWCP_")}
+    env |= {"DWCP_HTTP_PORT": "0", "DWCP_LIVENESS_PORT": str(free_port()), **variables}
+    process = await asyncio.create_subprocess_exec(sys.executable, "-m", *words, env=env)
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
+def change(server: WatchedApiServer, place: tuple[str, str, str], patch: Object) -> None:
+    server.put(place[0], merged(server.objects[place], patch))
+
+
+@pytest.mark.slow
+async def test_kopf_run_reconciles_filters_on_the_server_and_writes_nothing_itself(
+    server: WatchedApiServer,
+) -> None:
+    async with operator("kopf", "run", "-A", "-m", "dwcp_operator.handlers") as process:
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: len(server.selectors) == len(OWNED + RESOURCES), what="watches")
+        ours = {kind.path(None): "app.kubernetes.io/managed-by=dwcp-operator" for kind in OWNED}
+        assert server.selectors == ours | {kind.path(None): "" for kind in RESOURCES}
+        change(server, DEMO, {"metadata": {"deletionTimestamp": "2030-01-01T00:00:00Z"}})
+        process.terminate()
+        assert await asyncio.wait_for(process.wait(), 30) == 0
+    assert server.objects[LEASE]["spec"]["holderIdentity"] == ""
+    assert [w for w in server.writes if "/dwcpclusters/" in w and "/status" not in w] == []
+
+
+@pytest.mark.slow
+async def test_a_standby_only_watches_and_a_holder_that_loses_the_lease_exits(
+    server: WatchedApiServer,
+) -> None:
+    """A namespace without permissions, such as a deleted one, holds up no other."""
+    other = {"holderIdentity": "other", "leaseDurationSeconds": 3600}
+    metadata = {"namespace": LEASE[1], "name": LEASE[2]}
+    lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata}
+    server.put("leases", {**lease, "spec": other})
+    server.forbidden, port = {"gone"}, free_port()
+    variables = {"DWCP_NAMESPACES": "gone,shop", "DWCP_LIVENESS_PORT": str(port)}
+    async with operator("dwcp_operator", **variables) as process, aiohttp.ClientSession() as http:
+        watches = len(OWNED + RESOURCES)
+        await until(lambda: len(server.selectors) == watches, what="watches", seconds=START_S)
+        async with http.get(f"http://127.0.0.1:{port}/healthz") as response:
+            assert (await response.json())["operator"]["leader"] is False
+        assert server.writes == []
+        change(server, LEASE, {"spec": {"holderIdentity": ""}})
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        change(server, LEASE, {"spec": other})
+        assert await asyncio.wait_for(process.wait(), 30) == 75
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+async def test_definitions_that_are_installed_later_are_watched(server: WatchedApiServer) -> None:
+    late = {POD_MONITOR, *RESOURCES}
+    server.kinds -= late
+    async with operator("dwcp_operator") as process:
+        await until(lambda: server.selectors, what="watches", seconds=START_S)
+        server.kinds |= late
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: POD_MONITOR.path(None) in server.selectors, what="its watch")
+        assert process.returncode is None
+
+
+def test_our_own_status_starts_no_round_but_every_change_of_an_object_does() -> None:
+    def versions(kind: str, *changes: Object) -> int:
+        first = {"uid": "1", "generation": 1, "resourceVersion": "1"}
+        return len({version_of({"kind": kind, "metadata": first | c}) for c in ({}, *changes)})
+
+    assert versions("DWCPCluster", {"resourceVersion": "2"}) == 1
+    assert (
+        versions("DWCPCluster", {"generation": 2}, {"annotations": {"a": "b"}}, {"uid": "2"}) == 4
+    )
+    assert versions("Service", {"resourceVersion": "2"}) == 2
+
+
+@pytest.mark.slow
+async def test_objects_that_arrive_at_start_up_are_indexed_together() -> None:
+    """One by one, kopf would wake each of them for every later one."""
+    first_lists, tasks = FirstLists(), []
+    for _ in range(3):
+        tasks.append(asyncio.create_task(first_lists.wait()))
+        await asyncio.sleep(0)
+    assert not any(task.done() for task in tasks)
+    await asyncio.gather(*tasks)
+    later = asyncio.create_task(first_lists.wait())
+    await asyncio.sleep(0)
+    assert later.done()

@@ -1,0 +1,123 @@
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.kube.api import CLUSTER, ApiError
+from dwcp_operator.kube.process.loops import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Loops, Name
+from dwcp_operator.kube.process.operator import AGE_S_MAX, Health
+from support.replica.wait import until
+
+DEMO = Name(CLUSTER.kind, "shop", "demo")
+
+
+class Rounds:
+    """A loop that counts its calls and returns scripted results."""
+
+    def __init__(self, *answers: float | Exception | None) -> None:
+        self.asked = self.touched = self.closed = 0
+        self.answers = list(answers)
+        self.hangs: asyncio.Event | None = None
+
+    def touch(self) -> None:
+        self.touched += 1
+
+    async def close(self) -> None:
+        self.closed += 1
+
+    async def round(self) -> float | None:
+        self.asked += 1
+        if self.hangs is not None:
+            await self.hangs.wait()
+        answer = self.answers.pop(0) if self.answers else 60.0
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+@asynccontextmanager
+async def running(loops: Loops, rounds: Rounds, *names: Name) -> AsyncIterator[None]:
+    tasks = [asyncio.create_task(loops.run(name, rounds)) for name in names]
+    try:
+        await until(lambda: rounds.asked >= len(names), what="the first rounds")
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+
+async def test_changes_share_one_round_that_reads_everything() -> None:
+    loops, rounds = Loops(OperatorMetrics()), Rounds()
+    async with running(loops, rounds, DEMO):
+        for version in "123":
+            loops.notice(DEMO, ["a", version])
+        await until(lambda: rounds.asked == 2, what="another round")
+        assert rounds.touched == 1
+        loops.notice(DEMO, ["3", "a"])
+        assert not loops._running[DEMO].woken.is_set()
+    assert rounds.closed == 1
+
+
+async def test_the_loop_of_a_deleted_resource_is_closed_and_forgotten() -> None:
+    loops, rounds = Loops(OperatorMetrics()), Rounds(None)
+    await loops.run(DEMO, rounds)
+    assert rounds.closed == rounds.asked == 1
+    assert not loops._running
+
+
+async def test_a_recreated_resource_waits_for_the_loop_of_the_deleted_one() -> None:
+    loops, old, new = Loops(OperatorMetrics()), Rounds(60.0, None), Rounds()
+    async with running(loops, old, DEMO), running(loops, new, DEMO):
+        assert (old.asked, old.closed) == (2, 1)
+
+
+def is_alive(loops: Loops) -> bool:
+    return Health(leads=True, age_s=loops.age_s(), contact_age_s=0.0).problem() is None
+
+
+async def test_health_fails_while_a_round_does_not_end() -> None:
+    now = [1000.0]
+    loops, rounds = Loops(OperatorMetrics(), lambda: now[0]), Rounds()
+    rounds.hangs = asyncio.Event()
+    async with running(loops, rounds, DEMO):
+        now[0] += AGE_S_MAX - 1
+        assert is_alive(loops)
+        now[0] += 2
+        assert not is_alive(loops)
+        rounds.hangs.set()
+        await until(lambda: is_alive(loops), what="the round's end")
+
+
+async def test_health_fails_if_a_loop_crashes_each_time_that_kopf_restarts_it() -> None:
+    now = [1000.0]
+    loops = Loops(OperatorMetrics(), lambda: now[0])
+    for _ in range(3):
+        assert is_alive(loops)
+        with pytest.raises(KeyError):
+            await loops.run(DEMO, Rounds(KeyError("a bug")))
+        now[0] += AGE_S_MAX / 2
+    assert not is_alive(loops)
+    async with running(loops, Rounds(), DEMO):
+        assert is_alive(loops)
+
+
+@pytest.mark.slow
+async def test_a_failed_round_is_tried_again_with_everything_read() -> None:
+    loops, rounds = Loops(OperatorMetrics()), Rounds(ApiError("GET", 0, "NoAnswer", "away"), None)
+    await loops.run(DEMO, rounds)
+    assert (rounds.asked, rounds.touched) == (2, 1)
+
+
+async def test_idle_rounds_are_spaced_out_when_there_are_many_clusters() -> None:
+    """Pending work waits no longer than it would with a single cluster."""
+    loops = Loops(OperatorMetrics())
+    assert loops._spread(IDLE_S_MIN) == IDLE_S_MIN
+    async with running(loops, Rounds(), *(DEMO._replace(name=f"c{n}") for n in range(200))):
+        assert loops._spread(IDLE_S_MIN) == 200 / IDLE_ROUNDS_PER_S
+        assert loops._spread(0.25) == 0.25
+        assert loops._spread(60.0) == 60.0
