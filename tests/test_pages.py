@@ -12,6 +12,7 @@ import click
 import pytest
 
 from dwcp_cli.group import dwcp
+from dwcp_cli.plugin.group import plugin
 from support import pages
 
 pytestmark = pytest.mark.lint
@@ -39,6 +40,7 @@ NOT_RUN = {
         "kubectl apply -f dwcp-operator",  # kube/install/test_one_command.py applies this file
     ],
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
+    "how-to/kubectl-plugin.md": ["pipx install"],  # needs a release
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
     "how-to/gateway.md": ["etcdctl --endpoints https"],  # test_ipv6.py runs it with a node port
 }
@@ -81,9 +83,11 @@ def test_a_command_without_a_test_is_reported(tmp_path: Path) -> None:
 def test_commands_and_options_exist(name: str) -> None:
     """Includes inline commands. Most pages run only in `make e2e-all`."""
     page = pages.DOCS / name
-    lines = [step.command for step in pages.steps(page) if step.command.startswith("dwcp ")]
-    for line in lines + re.findall(r"`(dwcp [^`]+)`", page.read_text()):
-        command, words = dwcp, shlex.split(re.split(r" [|&>]", line)[0])[1:]
+    programs = ("dwcp ", "kubectl dwcp ")
+    lines = [step.command for step in pages.steps(page) if step.command.startswith(programs)]
+    for line in lines + re.findall(r"`((?:kubectl )?dwcp [^`]+)`", page.read_text()):
+        command = plugin if line.startswith("kubectl") else dwcp
+        words = shlex.split(re.split(r" [|&>]", line.removeprefix("kubectl "))[0])[1:]
         while isinstance(command, click.Group) and words and not words[0].startswith("-"):
             command = command.get_command(click.Context(command), words.pop(0))
             assert command is not None, line

@@ -17,7 +17,8 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
 from dwcp_cli.data.keys import EXIT_HELP
 from dwcp_cli.examples import walk
-from dwcp_cli.group import dwcp, short_helps
+from dwcp_cli.group import LazyGroup, dwcp
+from dwcp_cli.plugin.group import plugin
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -60,17 +61,35 @@ ADVICE: Final = {
 def commands_page() -> Iterator[str]:
     """Yield the paragraphs of the page with every command's help."""
     yield "# Commands"
-    yield "This page shows the `--help` of every command. `kubectl dwcp` runs the same program."
-    rows = ((f"[`{name}`](#dwcp-{name})", text) for name, text in short_helps().items())
+    yield (
+        "This page shows the `--help` of every command. For clusters on Kubernetes, see\n"
+        "[`kubectl dwcp`](kubectl-dwcp.md)."
+    )
+    yield from _helps("dwcp", dwcp)
+
+
+def plugin_page() -> Iterator[str]:
+    """Yield the paragraphs of the same page for the kubectl plugin."""
+    yield "# Commands of kubectl dwcp"
+    yield (
+        "This page shows the `--help` of every command of the plugin. The\n"
+        "[guide](../how-to/kubectl-plugin.md) says how to install it, and which rights it needs."
+    )
+    yield from _helps("kubectl dwcp", plugin)
+
+
+def _helps(program: str, group: LazyGroup) -> Iterator[str]:
+    anchor, helps = program.replace(" ", "-"), group.short_helps()
+    rows = ((f"[`{name}`](#{anchor}-{name})", text) for name, text in helps.items())
     yield _table(("command", "description"), rows)
-    for name in short_helps():
-        top = dwcp.get_command(click.Context(dwcp), name)
+    for name in helps:
+        top = group.get_command(click.Context(group), name)
         assert top is not None, f"{name} is installed"
         for path, command in walk(name, top):
             context = click.Context(
-                command, info_name=f"dwcp {path}", terminal_width=88, help_option_names=[]
+                command, info_name=f"{program} {path}", terminal_width=88, help_option_names=[]
             )
-            yield f"{'##' if command is top else '###'} dwcp {path}"
+            yield f"{'##' if command is top else '###'} {program} {path}"
             yield f"```text\n{command.get_help(context)}\n```"
 
 
@@ -147,6 +166,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "cli.md": commands_page,
+    "kubectl-dwcp.md": plugin_page,
     "python.md": client_page,
     "metrics.md": metrics_page,
     "errors.md": errors_page,

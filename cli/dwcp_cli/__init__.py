@@ -1,4 +1,4 @@
-"""The `dwcp` command."""
+"""The commands `dwcp` and `kubectl dwcp`."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ def main() -> None:
     # Commands print the client's warnings themselves. Without a handler, they would appear twice.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
     gc.set_threshold(20_000)  # else a tenth of the start is spent on looking for garbage
-    from dwcp_cli.group import dwcp
-
-    plugin = Path(sys.argv[0]).name.startswith("kubectl-")
     try:
-        dwcp.main(prog_name="kubectl dwcp" if plugin else "dwcp")
+        if Path(sys.argv[0]).name.startswith("kubectl-"):
+            from dwcp_cli.plugin import group
+
+            group.main()
+        else:
+            from dwcp_cli.group import dwcp
+
+            dwcp.main(prog_name="dwcp")
     finally:
         gc.freeze()  # the interpreter would search all modules for garbage before it ends

@@ -94,9 +94,11 @@ def walk(name: str, command: click.Command) -> Iterator[tuple[str, click.Command
             yield from walk(f"{name} {word}", subcommand)
 
 
-def add_examples(name: str, command: click.Command, examples: Mapping[str, list[str]]) -> None:
+def add_examples(
+    name: str, command: click.Command, examples: Mapping[str, list[str]], program: str = "dwcp"
+) -> None:
     """Add the examples to the help of a command and of its subcommands."""
     for path, one in walk(name, command):
-        if lines := [f"  dwcp {path} {words}".rstrip() for words in examples.get(path, [])]:
+        if lines := [f"  {program} {path} {words}".rstrip() for words in examples.get(path, [])]:
             # click does not wrap a paragraph that starts with \b.
             one.epilog = "\n".join(["\b", "Examples:", *lines, "", one.epilog or ""]).rstrip()

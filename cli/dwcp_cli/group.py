@@ -84,13 +84,8 @@ def plugins() -> dict[str, str]:
     return {point.name: point.value for point in points if point.name not in COMMANDS}
 
 
-def short_helps() -> dict[str, str]:
-    """Each command's line in `dwcp --help`. Loads no built-in command."""
-    added = {name: _load(path).get_short_help_str(80) for name, path in sorted(plugins().items())}
-    return {name: lazy.short_help for name, lazy in COMMANDS.items()} | added
-
-
-def _load(path: str) -> click.Command:
+def load(path: str) -> click.Command:
+    """Import the command at `module:attribute`."""
     command = resolve_name(path)
     assert isinstance(command, click.Command), f"{path} is not a command"
     return command
@@ -98,13 +93,19 @@ def _load(path: str) -> click.Command:
 
 @cache  # adds the examples only once
 def _built_in(name: str) -> click.Command:
-    command = _load(f"dwcp_cli.{COMMANDS[name].path}")
+    command = load(f"dwcp_cli.{COMMANDS[name].path}")
     add_examples(name, command, EXAMPLES)
     return command
 
 
 class LazyGroup(click.Group):
     """A group of the commands in the table, and of those that other packages add."""
+
+    def short_helps(self) -> dict[str, str]:
+        """Each command's line in `--help`. Loads no built-in command."""
+        others = sorted(plugins().items())
+        added = {name: load(path).get_short_help_str(80) for name, path in others}
+        return {name: lazy.short_help for name, lazy in COMMANDS.items()} | added
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface
         """The names of all commands, in the table's order."""
@@ -115,7 +116,7 @@ class LazyGroup(click.Group):
         if cmd_name in COMMANDS:
             return _built_in(cmd_name)
         if (path := plugins().get(cmd_name)) is not None:
-            return _load(path)
+            return load(path)
         if cmd_name == "sim" and not ctx.resilient_parsing:  # tab completion must print no error
             fail(EXIT_BAD_INPUT, NO_SIMULATOR)
         return None
@@ -128,13 +129,13 @@ class LazyGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write the list of commands."""
         with formatter.section("Commands"):
-            formatter.write_dl(list(short_helps().items()))
+            formatter.write_dl(list(self.short_helps().items()))
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete a command's name or an option."""
         commands = [
             CompletionItem(name, help=text)
-            for name, text in short_helps().items()
+            for name, text in self.short_helps().items()
             if name.startswith(incomplete)
         ]
         return commands + click.Command.shell_complete(self, ctx, incomplete)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from dwcp._client.calls import Calls
-from dwcp._client.directory import CLIENT_KEY_FILE, read_directory, verified_genesis
+from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
 from dwcp._client.driver import Driver
 from dwcp._session.operation_queue import Limits
 from dwcp.identity import Ed25519Signer
@@ -282,3 +282,17 @@ class Client(Calls):
     def record(self) -> EpochRecord:
         """The newest verified epoch record. It names the current members and clients."""
         return self._driver.record
+
+
+def client_of(
+    files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
+) -> Client:
+    """A client for files that were read before. It stores no documents. Raises BadCluster."""
+    return Client.connect(
+        files.genesis,
+        files.key,
+        deadline_ms=deadline_ms,
+        authority=files.authority,
+        records=files.records,
+        short_lived=short_lived,
+    )

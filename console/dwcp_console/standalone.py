@@ -9,6 +9,7 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
+from dwcp_console.guard import Handler
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
@@ -20,9 +21,13 @@ async def serve(
     opened_site: AbstractAsyncContextManager[Site],
     port: int,
     tls: TlsFiles | None,
-    on_ready: Callable[[], None],
+    on_ready: Callable[[int], None],
+    root: Handler | None = None,
 ) -> None:
-    """Serve until SIGTERM or SIGINT. `on_ready` is called when the port is open. Raises OSError."""
+    """Serve until SIGTERM or SIGINT. Raises OSError.
+
+    `on_ready` gets the port once it is open. `root` answers /, which by default leads to the page.
+    """
     registry = CollectorRegistry()
     monitor = TlsMonitor(registry)
     context = None if tls is None else renewing_context(tls, monitor)
@@ -38,15 +43,14 @@ async def serve(
     stop = stop_on_signal()
     async with opened_site as site:
         app = web.Application(client_max_size=BODY_BYTES_MAX)
-        app.router.add_get("/", _redirect)
+        app.router.add_get("/", root or _redirect)
         app.router.add_get("/readyz", readyz)
         app.router.add_get("/metrics", scrape)
         app.add_subapp(PREFIX, Console(site).application())
         server = HttpServer(runner_of(app, shutdown_s=1))
         try:
             # Users sign in with Kubernetes tokens, which must not cross the network unencrypted.
-            await server.start("127.0.0.1" if context is None else "", port, context)
-            on_ready()
+            on_ready(await server.start("127.0.0.1" if context is None else "", port, context))
             await stop.wait()
         finally:
             await server.close()

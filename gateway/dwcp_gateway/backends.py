@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from dwcp import errors
-from dwcp._client.directory import CLIENT_KEY_FILE
-from dwcp.client import Client
+from dwcp._client.directory import ClientFiles, read_directory
+from dwcp.client import Client, client_of
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
 from dwcp.wire.signing import ZERO_HASH, Scope, digest
@@ -99,29 +99,30 @@ class Backends:
 
 
 async def open_backends(
-    stack: AsyncExitStack, data_dir: Path, timeout_ms: int, users: Path | None
+    stack: AsyncExitStack, source: Path | ClientFiles, timeout_ms: int, users: Path | None
 ) -> Backends:
-    """Run the directory's default client until `stack` ends. With a user file, run all clients.
+    """Run the default client until `stack` ends. With a user file, run all clients of a directory.
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
-    client = await stack.enter_async_context(Client.from_directory(data_dir, documents=False))
+    files = read_directory(source) if isinstance(source, Path) else source
+    client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
     by_client = {one.name: own for one in client.record.clients if one.key == client.public_key}
-    key_files = [] if users is None else sorted((data_dir / CLIENTS).glob("*.key"))
+    key_files = []
+    if users is not None and isinstance(source, Path):
+        key_files = sorted((source / CLIENTS).glob("*.key"))
     for key_file in key_files:
         if key_file.stem in by_client:
             continue
         try:
-            other = Client.from_directory(
-                data_dir, documents=False, key_file=f"{CLIENTS}/{key_file.name}"
-            )
+            other = client_of(read_directory(key_file.parents[1], f"{CLIENTS}/{key_file.name}"))
         except errors.BadCluster as error:  # the client was revoked, so nobody can act as it
             _log.warning("%s cannot be used: %s", key_file, error)
             continue
         by_client[key_file.stem] = Backend(await stack.enter_async_context(other), timeout_ms)
     file = None if users is None else UserFile(users, by_client)
-    secret = _token_secret(client, Ed25519Signer.load(data_dir / CLIENT_KEY_FILE))
+    secret = _token_secret(client, files.key)
     accounts = await stack.enter_async_context(
         open_accounts(client, timeout_ms, secret, lambda: own.newest, file)
     )

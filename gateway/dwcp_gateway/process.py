@@ -17,6 +17,7 @@ from typing import Final
 from aiohttp import web
 
 from dwcp import _tracing, errors
+from dwcp._client.directory import ClientFiles
 from dwcp_gateway.auth.user_file import BadUsersError
 from dwcp_gateway.backends import Backends, open_backends
 from dwcp_gateway.grpc.rpc import RpcServer
@@ -42,7 +43,7 @@ Mount = Callable[[Backends], Mapping[str, web.Application]]
 class Options:
     """The options of `dwcp gateway`."""
 
-    data_dir: Path
+    source: Path | ClientFiles
     listen: tuple[str, int]
     advertise: str = ""
     timeout_ms: int = 7000
@@ -114,7 +115,7 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
 def _run_worker(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
     try:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
-            runner.run(_serve(options, mount, on_ready))
+            runner.run(serve(options, mount, on_ready))
     except errors.BadCluster as error:
         return _fail(EXIT_NO_CLUSTER, str(error))
     except BadUsersError as error:
@@ -124,14 +125,15 @@ def _run_worker(options: Options, mount: Mount, on_ready: Callable[[str], None])
     return 0
 
 
-async def _serve(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> None:
+async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> None:
+    """Serve on the running loop until a signal. Raises BadCluster, BadUsersError, OSError."""
     rpc_server, json_server = server_classes()
     stop = stop_on_signal()
     if (parent := multiprocessing.parent_process()) is not None:
         # A worker must not outlive a parent that was killed.
         asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
     async with AsyncExitStack() as stack:
-        backends = await open_backends(stack, options.data_dir, options.timeout_ms, options.users)
+        backends = await open_backends(stack, options.source, options.timeout_ms, options.users)
         metrics = GatewayMetrics()
         rpc = rpc_server(backends, metrics)
         runner = json_server(backends, metrics, mount(backends)).runner()

@@ -81,6 +81,9 @@ class _PortOrOff(click.ParamType[int | None]):
 
 
 _data_option = data_option(type=click.Path(path_type=Path))
+WATCH: Final = click.option(
+    "-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C."
+)
 
 
 # --- up --------------------------------------------------------------------------------------
@@ -359,7 +362,7 @@ def _open_layout(data_dir: Path) -> Layout:
 @_data_option
 @KUBERNETES_OPTIONS
 @OUTPUT
-@click.option("-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C.")
+@WATCH
 @click.pass_context
 def status(
     context: click.Context,
@@ -377,7 +380,7 @@ def status(
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
     """
-    from dwcp_operator.diagnostics.status import is_available, kubernetes_status, local_status
+    from dwcp_operator.diagnostics.status import kubernetes_status, local_status
 
     data_given = context.get_parameter_source("data_dir") is click.core.ParameterSource.COMMANDLINE
     if cluster is not None and data_given:
@@ -388,6 +391,13 @@ def status(
             return (
                 local_status(data_dir) if cluster is None else kubernetes_status(cluster, namespace)
             )
+
+    show_status(read, output, watch=watch)
+
+
+def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:
+    """Print the status once, and fail unless the cluster is available. Or print every change."""
+    from dwcp_operator.diagnostics.status import is_available
 
     if watch:
         with suppress(KeyboardInterrupt):

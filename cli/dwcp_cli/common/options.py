@@ -11,17 +11,18 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-data_option: Final = partial(
+_directory: Final = partial(
     click.option,
-    "--data",
-    "data_dir",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path(".dwcp"),
     show_default="./.dwcp",
     metavar="DIR",
     help="The local cluster's directory.",
 )
+data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the option's decorator. Keyword arguments override these settings."""
+SOURCE: Final = _directory("--data", "source")
+"""The same option, for commands to which `kubectl dwcp` passes a cluster instead."""
 
 
 def timeout_option(

@@ -8,18 +8,19 @@ import os
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import click
 
 from dwcp import errors
-from dwcp.client import Client
+from dwcp._client.directory import ClientFiles, read_directory
+from dwcp.client import Client, client_of
 from dwcp.keys import prefix_end
 from dwcp.results import Header
 from dwcp.wire.operations import KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
-from dwcp_cli.common.options import data_option, stacked, timeout_option
+from dwcp_cli.common.options import SOURCE, stacked, timeout_option
 from dwcp_cli.common.output import OUTPUT, serialize
 
 EXIT_INDETERMINATE: Final = 5
@@ -30,6 +31,20 @@ EXIT_HELP: Final = (
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 
 _T = TypeVar("_T")
+
+
+class Remote(Protocol):
+    """A cluster that is not on this machine."""
+
+    def client_files(self) -> ClientFiles:
+        """A client's key and genesis. Raises BadCluster."""
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Like asyncio.run, on a loop that can reach the members."""
+
+
+Source = Path | Remote
+"""Where a command finds its cluster. A path is a directory with a client's files."""
 
 
 class LeaseId(click.ParamType[int]):
@@ -61,7 +76,7 @@ def lease_text(lease_id: int) -> str:
 
 
 options: Final = stacked(
-    data_option(), OUTPUT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
+    SOURCE, OUTPUT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
 )
 """The options of all commands for keys and leases."""
 
@@ -79,7 +94,7 @@ def put(
     *,
     lease: int,
     prev_kv: bool,
-    data_dir: Path,
+    source: Source,
     output: str,
     timeout_s: float,
 ) -> None:
@@ -87,7 +102,7 @@ def put(
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     name = os.fsencode(key)
     result = with_client(
-        data_dir, timeout_s, lambda client: client.put(name, data, lease=lease, prev_kv=prev_kv)
+        source, timeout_s, lambda client: client.put(name, data, lease=lease, prev_kv=prev_kv)
     )
     previous = (result.prev_kv,) if result.prev_kv is not None else ()
     if output != "table":
@@ -101,10 +116,10 @@ def put(
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @options
-def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float) -> None:
+def get(key: str, *, prefix: bool, source: Source, output: str, timeout_s: float) -> None:
     """Print KEY and its value, each on a line. Prints nothing if the key does not exist."""
     result = with_client(
-        data_dir, timeout_s, lambda client: client.range(*interval(key, prefix=prefix))
+        source, timeout_s, lambda client: client.range(*interval(key, prefix=prefix))
     )
     if output != "table":
         fields = {"kvs": [in_json(kv) for kv in result.kvs], "count": result.count}
@@ -120,11 +135,11 @@ def get(key: str, *, prefix: bool, data_dir: Path, output: str, timeout_s: float
 @options
 @if_interrupted(MAY_BE_EXECUTED)
 def delete(
-    key: str, *, prefix: bool, prev_kv: bool, data_dir: Path, output: str, timeout_s: float
+    key: str, *, prefix: bool, prev_kv: bool, source: Source, output: str, timeout_s: float
 ) -> None:
     """Delete KEY and print the number of deleted keys."""
     result = with_client(
-        data_dir,
+        source,
         timeout_s,
         lambda client: client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv),
     )
@@ -147,14 +162,12 @@ def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
 
 
 def with_client(
-    data_dir: Path, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
+    source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
 ) -> _T:
     """Run one operation and report any liars. On an error, exit with its code."""
 
-    async def session() -> _T:
-        client = Client.from_directory(
-            data_dir, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True
-        )
+    async def session(files: ClientFiles) -> _T:
+        client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
         async with client:
             try:
                 return await run(client)
@@ -163,7 +176,9 @@ def with_client(
                     click.echo(f"warning: replica {name} lied: it {lie}", err=True)
 
     try:
-        return asyncio.run(session())
+        if isinstance(source, Path):
+            return asyncio.run(session(read_directory(source)))
+        return source.run(session(source.client_files()))
     except errors.BadCluster as error:
         fail(EXIT_NO_CLUSTER, error)
     except errors.TimedOut as error:

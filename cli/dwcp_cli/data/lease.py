@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 
-from dwcp_cli.data.keys import EXIT_HELP, LEASE_ID, lease_text, options, print_result, with_client
+from dwcp_cli.data.keys import (
+    EXIT_HELP,
+    LEASE_ID,
+    Source,
+    lease_text,
+    options,
+    print_result,
+    with_client,
+)
 
 
 @click.group()
@@ -17,9 +23,9 @@ def lease() -> None:
 @lease.command(epilog=EXIT_HELP)
 @click.argument("ttl_s", metavar="SECONDS", type=click.IntRange(min=1))
 @options
-def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
+def grant(ttl_s: int, *, source: Source, output: str, timeout_s: float) -> None:
     """Create a lease that lasts SECONDS."""
-    done = with_client(data_dir, timeout_s, lambda client: client.lease_grant(ttl_s))
+    done = with_client(source, timeout_s, lambda client: client.lease_grant(ttl_s))
     if output != "table":
         print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     else:
@@ -29,9 +35,9 @@ def grant(ttl_s: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
 @lease.command(epilog=EXIT_HELP)
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
 @options
-def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
+def revoke(lease_id: int, *, source: Source, output: str, timeout_s: float) -> None:
     """Revoke a lease and delete its keys."""
-    header = with_client(data_dir, timeout_s, lambda client: client.lease_revoke(lease_id))
+    header = with_client(source, timeout_s, lambda client: client.lease_revoke(lease_id))
     if output != "table":
         print_result(header, {}, output)
     else:
@@ -41,9 +47,9 @@ def revoke(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> N
 @lease.command(name="keep-alive", epilog=EXIT_HELP)
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
 @options
-def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) -> None:
+def keep_alive(lease_id: int, *, source: Source, output: str, timeout_s: float) -> None:
     """Renew a lease once, for its full time to live."""
-    done = with_client(data_dir, timeout_s, lambda client: client.lease_keep_alive(lease_id))
+    done = with_client(source, timeout_s, lambda client: client.lease_keep_alive(lease_id))
     if output != "table":
         print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)
     elif done.ttl_s:
@@ -56,10 +62,10 @@ def keep_alive(lease_id: int, *, data_dir: Path, output: str, timeout_s: float) 
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
 @click.option("--keys", is_flag=True, help="Print its keys too.")
 @options
-def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeout_s: float) -> None:
+def timetolive(lease_id: int, *, keys: bool, source: Source, output: str, timeout_s: float) -> None:
     """Print a lease's remaining time to live."""
     result = with_client(
-        data_dir, timeout_s, lambda client: client.lease_time_to_live(lease_id, keys=keys)
+        source, timeout_s, lambda client: client.lease_time_to_live(lease_id, keys=keys)
     )
     name = lease_text(lease_id)
     if output != "table":
@@ -75,9 +81,9 @@ def timetolive(lease_id: int, *, keys: bool, data_dir: Path, output: str, timeou
 
 @lease.command(name="list", epilog=EXIT_HELP)
 @options
-def list_(*, data_dir: Path, output: str, timeout_s: float) -> None:
+def list_(*, source: Source, output: str, timeout_s: float) -> None:
     """Print the ids of all leases."""
-    result = with_client(data_dir, timeout_s, lambda client: client.leases())
+    result = with_client(source, timeout_s, lambda client: client.leases())
     if output != "table":
         print_result(
             result.header, {"leases": [{"id": lease_id} for lease_id in result.ids]}, output

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import click
@@ -13,7 +12,7 @@ import click
 from dwcp.client import Client
 from dwcp.results import WatchResponse
 from dwcp_cli.common.output import serialize
-from dwcp_cli.data.keys import EXIT_HELP, in_json, interval, options, with_client
+from dwcp_cli.data.keys import EXIT_HELP, Source, in_json, interval, options, with_client
 
 
 @click.command(epilog=EXIT_HELP)
@@ -32,7 +31,7 @@ def watch(
     revision: int,
     prev_kv: bool,
     count: int | None,
-    data_dir: Path,
+    source: Source,
     output: str,
     timeout_s: float,
 ) -> None:
@@ -54,7 +53,7 @@ def watch(
 
     try:
         with suppress(KeyboardInterrupt):
-            with_client(data_dir, timeout_s, run)
+            with_client(source, timeout_s, run)
     except BrokenPipeError:  # the reader closed the pipe
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 

@@ -4,41 +4,39 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import Final
 
 import click
 
 from dwcp_cli import DWCP
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import KUBERNETES_OPTIONS, data_option
 from dwcp_cli.common.output import RESULT, show
 from dwcp_cli.common.progress import progress
 
-
-@click.command()
-@data_option()
-@KUBERNETES_OPTIONS
-@click.option(
+TARGET: Final = click.option(
     "--to",
     "target",
     type=click.Path(path_type=Path, dir_okay=False),
     help="The archive to write.  [default: dwcp-report-TIME.tar.gz]",
 )
+
+
+@click.command()
+@data_option()
+@KUBERNETES_OPTIONS
+@TARGET
 @RESULT
 def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | None) -> None:
     """Collect status, events, logs and versions in one archive for a bug report.
 
     Secrets are removed. The archive lists its contents in README.txt.
     """
-    from dwcp_operator.diagnostics.report import (
-        kubernetes_files,
-        local_files,
-        output_of,
-        write_archive,
-    )
+    from dwcp_operator.diagnostics.report import kubernetes_files, local_files, output_of
 
     if not cluster and not (data_dir / "cluster.json").exists():
         raise click.UsageError(f"{data_dir} holds no cluster: name its directory with --data")
-    target = target or Path(time.strftime("dwcp-report-%Y%m%d-%H%M%S.tar.gz"))
     with progress("collecting"):
         if cluster:
             files = dict(kubernetes_files(cluster, namespace))
@@ -48,7 +46,15 @@ def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | N
                 "links.txt": output_of(*DWCP, "links", "--data", str(data_dir)),
                 **dict(local_files(data_dir)),
             }
-    with uninterrupted():
+    save_report(target, files)
+
+
+def save_report(target: Path | None, files: dict[str, str]) -> None:
+    """Write the archive, and print its name."""
+    from dwcp_operator.diagnostics.report import write_archive
+
+    target = target or Path(time.strftime("dwcp-report-%Y%m%d-%H%M%S.tar.gz"))
+    with uninterrupted(), exit_on(EXIT_REFUSED, OSError):
         size = write_archive(target, files)
     show(
         {"file": str(target), "bytes": size},

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol
 
 import click
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
+from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
 from dwcp_cli import DWCP
@@ -33,19 +35,89 @@ PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"), ("ByzantineFaul
 def top(data_dir: Path) -> None:
     """Watch members, speed and events of a local cluster.
 
-    On Kubernetes, use `kubectl get dwcp --watch`, or the dashboard for Grafana.
+    On Kubernetes, use `kubectl dwcp top`.
     """
     if not (data_dir / "status.json").exists():
         raise click.UsageError(
             f"{data_dir} holds no cluster: start one with `dwcp up`, or name its directory"
         )
+    require_terminal("dwcp status --watch")
+    Top(LocalSource(data_dir)).run()
+
+
+def require_terminal(instead: str) -> None:
+    """Fail if the output is not a terminal, and suggest another command."""
     if not sys.stdout.isatty():
-        raise click.UsageError("this needs a terminal: use `dwcp status --watch` instead")
-    Top(data_dir).run()
+        raise click.UsageError(f"this needs a terminal: use `{instead}` instead")
+
+
+class Source(Protocol):
+    """Where the view gets its figures. Methods that are not async may block."""
+
+    program: str
+
+    @property
+    def actions(self) -> Sequence[tuple[str, str, str]]:
+        """The key, the command's words and the label of each action."""
+
+    def status(self) -> dict[str, Any]:
+        """The current status."""
+
+    def reachable(self, endpoint: str) -> str:
+        """The URL at which this machine reaches a member's endpoint."""
+
+    def new_events(self) -> list[str]:
+        """The events since the last call."""
+
+    async def act(self, words: str) -> tuple[bool, str]:
+        """Run an action. Returns whether it succeeded, and a message."""
+
+
+class LocalSource:
+    """A local cluster's directory. Actions run the same commands that a user would type."""
+
+    program = "dwcp"
+    actions = (
+        ("r", "restart", "Restart members"),
+        ("a", "admin force-mode release", "Mode: automatic"),
+        ("d", "admin force-mode Datacenter", "Mode: Datacenter"),
+        ("i", "admin force-mode Internet", "Mode: Internet"),
+    )
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        self._read_bytes = 0
+
+    def status(self) -> dict[str, Any]:
+        """The status that the supervisor wrote last."""
+        return saved_status(self._data)
+
+    def reachable(self, endpoint: str) -> str:
+        """The endpoint itself."""
+        return endpoint
+
+    def new_events(self) -> list[str]:
+        """The new lines of the supervisor's log."""
+        with (self._data / "supervisor.log").open("rb") as file:
+            file.seek(self._read_bytes)
+            new = file.read()
+        whole = new[: new.rfind(b"\n") + 1]
+        self._read_bytes += len(whole)
+        return whole.decode(errors="replace").splitlines()
+
+    async def act(self, words: str) -> tuple[bool, str]:
+        """Run `dwcp WORDS`, and return its last line."""
+        command = [*DWCP, *words.split(), "--data", str(self._data)]
+        process = await asyncio.create_subprocess_exec(
+            *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        )
+        out, _ = await process.communicate()
+        lines = out.decode(errors="replace").strip().splitlines() or ["done"]
+        return process.returncode == 0, lines[-1]
 
 
 class Top(App[None]):
-    """The live view. Actions run the same commands that a user would type."""
+    """The live view."""
 
     TITLE = "dwcp top"
     CSS = """
@@ -55,20 +127,15 @@ class Top(App[None]):
     #rates { height: 3; margin: 0 1; }
     #events { height: 1fr; border-top: solid $primary; }
     """
-    BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("q", "quit", "Quit"),
-        Binding("r", "command('restart')", "Restart members"),
-        Binding("a", "command('admin force-mode release')", "Mode: automatic"),
-        Binding("d", "command('admin force-mode Datacenter')", "Mode: Datacenter"),
-        Binding("i", "command('admin force-mode Internet')", "Mode: Internet"),
-    ]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("q", "quit", "Quit")]
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, source: Source) -> None:
         super().__init__()
-        self._data = data
+        self._source = source
+        for key, words, label in source.actions:
+            self.bind(key, f"command({words!r})", description=label)
         self._last: Speed | None = None
         self._rates: deque[float] = deque([0.0], maxlen=RATES_KEPT)
-        self._read_bytes = 0
         self._unconfirmed: str | None = None
 
     def compose(self) -> ComposeResult:
@@ -87,11 +154,12 @@ class Top(App[None]):
         self.set_interval(REFRESH_S, self.update_view)
 
     async def update_view(self) -> None:
-        """Show what the supervisor and the leader say now."""
-        status = saved_status(self._data)
+        """Show the current status, and what the leader says now."""
+        status = await asyncio.to_thread(self._source.status)
         self._show_status(status)
-        self._show_speed(await asyncio.to_thread(ask_speed, status))
-        self._show_events()
+        self._show_speed(await asyncio.to_thread(ask_speed, status, self._source.reachable))
+        for line in (await asyncio.to_thread(self._source.new_events))[-EVENTS_SHOWN:]:
+            self.query_one("#events", RichLog).write(cell_text(line))
 
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))
@@ -122,31 +190,17 @@ class Top(App[None]):
             self.query_one("#rates", Sparkline).data = list(self._rates)
         self._last = speed
 
-    def _show_events(self) -> None:
-        """Show the new lines of the supervisor's log."""
-        with (self._data / "supervisor.log").open("rb") as file:
-            file.seek(self._read_bytes)
-            new = file.read()
-        whole = new[: new.rfind(b"\n") + 1]
-        self._read_bytes += len(whole)
-        for line in whole.decode(errors="replace").splitlines()[-EVENTS_SHOWN:]:
-            self.query_one("#events", RichLog).write(cell_text(line))
-
     async def action_command(self, words: str) -> None:
         """Run a command when its key is pressed for the second time in a row."""
         if self._unconfirmed != words:
             self._unconfirmed = words
-            self.notify(f"Press the key again to run: dwcp {words}")
+            self.notify(f"Press the key again to run: {self._source.program} {words}")
             return
         self._unconfirmed = None
         self.run_worker(self._run(words))
 
     async def _run(self, words: str) -> None:
-        command = [*DWCP, *words.split(), "--data", str(self._data)]
-        process = await asyncio.create_subprocess_exec(
-            *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-        )
-        out, _ = await process.communicate()
-        lines = out.decode(errors="replace").strip().splitlines() or ["done"]
-        failed = process.returncode != 0
-        self.notify(lines[-1], title=f"dwcp {words}", severity="error" if failed else "information")
+        succeeded, message = await self._source.act(words)
+        title = f"{self._source.program} {words}"
+        severity: SeverityLevel = "information" if succeeded else "error"
+        self.notify(message, title=title, severity=severity, markup=False)

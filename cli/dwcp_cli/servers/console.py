@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from pathlib import Path
 
 import click
@@ -44,13 +43,16 @@ def console(
     """Serve the web console for all clusters on Kubernetes.
 
     The operator's chart runs this command if console.enabled is set. For a local cluster, open the
-    address that `dwcp up` prints.
+    address that `dwcp up` prints. To run it on your own machine, use `kubectl dwcp console`.
     """
     from dwcp_console.standalone import serve
     from dwcp_operator.kube.console.site import open_site
 
     tls = tls_files(tls_certificate, tls_key, None)
-    on_ready = partial(click.echo, f"The console listens on port {port}.")
+
+    def on_ready(chosen: int) -> None:
+        click.echo(f"The console listens on port {chosen}.")
+
     try:
         asyncio.run(serve(open_site(api_server, api_authority), port, tls, on_ready))
     except OSError as error:

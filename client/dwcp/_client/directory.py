@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -32,7 +33,7 @@ class ClientFiles(Struct, frozen=True):
     genesis: SignedGenesis
     key: Ed25519Signer
     authority: ssl.SSLContext | None
-    documents: Path
+    documents: Path | None
     records: tuple[CertifiedRecord, ...]
 
 
@@ -52,6 +53,21 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
         raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     return ClientFiles(genesis, key, authority, directory / DOCUMENTS_FILE, records)
+
+
+def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
+    """The same from the data of a client's Secret, which stays in memory. Raises BadCluster."""
+    try:
+        authority = None
+        if AUTHORITY_FILE in files:
+            authority = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            authority.minimum_version = ssl.TLSVersion.TLSv1_3
+            authority.load_verify_locations(cadata=files[AUTHORITY_FILE].decode())
+        key = Ed25519Signer(bytes.fromhex(files[CLIENT_KEY_FILE].decode()))
+        records = read_records(files[EPOCHS_FILE]) if EPOCHS_FILE in files else ()
+        return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, None, records)
+    except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
+        raise errors.BadCluster("the client's Secret is damaged: restore it") from None
 
 
 def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:

@@ -11,8 +11,9 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,13 @@ SECRET: Final = re.compile(
     r"(\"[^\"]*\"|'[^']*'|[^\s,}]+)"
 )
 """A field whose name says that its value is a secret."""
+SECRET_VARIABLE: Final = re.compile(
+    r"(?i)(name\"?: ?\"?[\w.-]*(?:passw|secret|token|key)[\w.-]*\"?,?(\s*)\"?value\"?: ?)"
+    r"(\"(?:\\.|[^\"\\])*\"|.*(?:\2 +.*)*)"
+)
+"""The same as a Pod's environment variable, in YAML or JSON. A value may have several lines."""
+DESCRIBED_VARIABLE: Final = re.compile(r"(?m)^( +\w*(?:PASSW|SECRET|TOKEN|KEY)\w*: +).+")
+"""The same in the output of `kubectl describe`."""
 ABOUT: Final = """\
 Made by `dwcp report` for a bug report. It holds no keys, tokens or passwords, and none of your
 data, but names of hosts, clients and members. Look through the files before you send them.
@@ -40,19 +48,21 @@ def local_files(data: Path) -> Iterator[tuple[str, str]]:
     yield "members.log", merge_logs(logs)
 
 
-def kubernetes_files(cluster: str, namespace: str) -> Iterator[tuple[str, str]]:
-    """The name and text of each file about a cluster on Kubernetes. Needs kubectl."""
-    where = ("--namespace", namespace)
-    yield "resource.yaml", output_of("kubectl", "get", "dwcpcluster", cluster, "-o", "yaml", *where)
-    yield "events.txt", output_of("kubectl", "get", "events", "--sort-by=.lastTimestamp", *where)
-    label = f"dwcp.dev/cluster={cluster}"
-    yield "pods.txt", output_of("kubectl", "describe", "pods", "-l", label, *where)
-    pods = output_of("kubectl", "get", "pods", "-l", label, "-o", "name", *where).split()
-    tail = f"--limit-bytes={LOG_BYTES_MAX}"
-    logs = {
-        pod: output_of("kubectl", "logs", "--all-containers", tail, pod, *where) for pod in pods
-    }
+def kubernetes_files(
+    cluster: str, namespace: str, kubectl: Sequence[str] = ("kubectl",)
+) -> Iterator[tuple[str, str]]:
+    """The name and text of each file about a cluster on Kubernetes. `kubectl` may have flags."""
+    run = partial(output_of, *kubectl, f"--namespace={namespace}")
+    ours = f"--selector=dwcp.dev/cluster={cluster}"
+    yield "resource.yaml", run("get", "dwcpcluster", cluster, "--output=yaml")
+    yield "events.txt", run("get", "events", "--sort-by=.metadata.creationTimestamp")
+    yield "objects.txt", run("get", "persistentvolumeclaims,services", ours, "--output=wide")
+    yield "pods.txt", run("describe", "pods", ours)
+    pods = re.findall(r"(?m)^pod/(\S+)$", run("get", "pods", ours, "--output=name"))
+    limit = f"--limit-bytes={LOG_BYTES_MAX}"
+    logs = {pod: run("logs", "--all-containers", limit, pod) for pod in pods}
     yield "members.log", merge_logs(logs)
+    yield "kubernetes.txt", run("version")
 
 
 def output_of(*command: str) -> str:
@@ -98,7 +108,9 @@ def _versions() -> str:
 def write_archive(target: Path, files: Mapping[str, str]) -> int:
     """Write the files and a list of versions, without secrets. Returns the size in bytes."""
     files = {**files, "versions.txt": _versions()}
-    clean = {name: SECRET.sub(r"\1(removed)", text) for name, text in files.items()}
+    clean = files
+    for pattern in (SECRET_VARIABLE, DESCRIBED_VARIABLE, SECRET):
+        clean = {name: pattern.sub(r"\1(removed)", text) for name, text in clean.items()}
     listed = "".join(f"{name}  {len(text):,} characters\n" for name, text in clean.items())
     with tarfile.open(target, "w:gz") as archive:
         for name, text in {"README.txt": ABOUT + listed, **clean}.items():

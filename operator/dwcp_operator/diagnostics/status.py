@@ -87,11 +87,16 @@ def kubernetes_status(cluster: str, namespace: str) -> dict[str, Any]:
         raise AdminError(f"Kubernetes answered {error.status} {error.reason}") from None
     except urllib3.exceptions.HTTPError as error:
         raise AdminError(f"Kubernetes does not answer: {error}; is KUBECONFIG right?") from None
+    return resource_status(resource)
+
+
+def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
+    """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
     status = resource.get("status", {})
     members = [{"pid": None, "appliedIndex": None, **m} for m in status.get("members", [])]
     return {
-        "cluster": cluster,
-        "namespace": namespace,
+        "cluster": resource["metadata"]["name"],
+        "namespace": resource["metadata"]["namespace"],
         **{k: status.get(k) for k in ("mode", "epoch", "view", "primary")},
         **status,
         "conditions": _unless_stale(status.get("conditions", []), members),

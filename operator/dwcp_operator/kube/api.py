@@ -139,6 +139,16 @@ class KubeApi:
         """A connection for `acting_as`."""
         return cls(Configuration(host=url, ssl_ca_cert=authority_file))
 
+    @classmethod
+    def through_proxy(cls, socket_path: str) -> Self:
+        """A connection to `kubectl proxy`, which adds the user's credentials."""
+        api = cls(Configuration(host="http://localhost"))
+        own = api._client.configuration
+        own.client_session_kwargs["connector"] = aiohttp.UnixConnector(socket_path)
+        api._client.rest_client.proxy = None
+        api._manager = "dwcp-console"
+        return api
+
     def acting_as(self, token: str, manager: str) -> Self:
         """The same connections with a user's token, and another field manager."""
         own = self._client.configuration

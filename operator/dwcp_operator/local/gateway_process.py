@@ -29,10 +29,12 @@ def run(options: process.Options, *, actions: bool) -> int:
 
     With `actions`, administrators can change and back up the local cluster in the console.
     """
+    data_dir = options.source
+    assert isinstance(data_dir, Path), "the console reads the status from the directory"
 
     def mount(backends: Backends) -> dict[str, web.Application]:
-        status = partial(_read_status, options.data_dir)
-        open_actions = partial(_open_actions, options.data_dir) if actions else None
+        status = partial(_read_status, data_dir)
+        open_actions = partial(_open_actions, data_dir) if actions else None
         return {PREFIX: Console(GatewaySite(backends, status, open_actions)).application()}
 
     return process.run(options, mount, _print_addresses)

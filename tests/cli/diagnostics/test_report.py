@@ -29,6 +29,10 @@ def texts(archive: Path) -> dict[str, str]:
         "DWCP_TOKEN=hunter2",
         '{"clientSecret": "hunter2", "port": 1}',
         "privateKey: hunter2",
+        "  - name: API_KEY\n    value: hunter2",
+        "  - name: PASSWORD\n    value: |\n      one\n      hunter2",
+        '{"env":[{"name":"DB_PASSWORD","value":"a\\"hunter2"}]}',
+        "      API_KEY:  hunter2 hunter2",
     ],
 )
 def test_secrets_are_removed(tmp_path: Path, line: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from click.testing import CliRunner
 from textual.widgets import DataTable, RichLog, Static
 
-from dwcp_cli.diagnostics.top import Top, top
+from dwcp_cli.diagnostics.top import LocalSource, Top, top
 
 STATUS = {
     "cluster": "demo",
@@ -29,7 +29,7 @@ STATUS = {
 async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
     (tmp_path / "status.json").write_text(json.dumps(STATUS))
     (tmp_path / "supervisor.log").write_text("demo-1 stopped\n")
-    app = Top(tmp_path)
+    app = Top(LocalSource(tmp_path))
     async with app.run_test() as pilot:
         summary = str(app.query_one("#summary", Static).render())
         for words in ("default/demo", "1 member down", "0.4 ms", "not ready: demo-1"):
@@ -50,7 +50,7 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
     status = STATUS | {"members": [liar], "conditions": [condition]}
     (tmp_path / "status.json").write_text(json.dumps(status))
     (tmp_path / "supervisor.log").touch()
-    app = Top(tmp_path)
+    app = Top(LocalSource(tmp_path))
     async with app.run_test() as pilot:
         await pilot.pause()
         assert "demo-0: [/x]" in str(app.query_one("#summary", Static).render())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -10,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from support.kube import product
+from support.kube import backups, product
+from support.kube.plugin import shell_environment
 from support.kube.product import ROOT, Cluster, Make
 from support.pages import Page, until
+from support.peers.build import ensure
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
@@ -21,13 +22,9 @@ pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
 @pytest.fixture
 def tools(sandbox: Sandbox, namespace: str, tmp_path: Path) -> Iterator[dict[str, str]]:
     """An environment in which kubectl and helm use the sandbox, and this module's namespace."""
-    for name in ("kubectl", "helm"):
-        command = [*sandbox.enter, str(sandbox.programs / name), f"--namespace={namespace}"]
-        (tmp_path / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
-        (tmp_path / name).chmod(0o755)
     for name in ("examples", "charts"):
         shutil.copytree(ROOT / name, tmp_path / name)
-    yield {**sandbox.environment(), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    yield shell_environment(sandbox, namespace, tmp_path)
     product.remove_namespace(sandbox, namespace)
     product.make_namespace(sandbox, namespace)
 
@@ -100,7 +97,7 @@ def test_the_commands_of_the_guides_on_members_and_alerts_work(
         page.sh("cp examples/quickstart.yaml cluster.yaml")
         page.run("kubectl apply")
         wait_members(cluster, 4)
-        page.run("kubectl annotate")
+        page.run("kubectl dwcp replace")
         wait_members(cluster, 4, without="quickstart-1")
         page.run("kubectl scale")
         wait_members(cluster, 7)
@@ -109,3 +106,20 @@ def test_the_commands_of_the_guides_on_members_and_alerts_work(
         assert "QuorumAtRisk" in page.run("kubectl get", "kubectl describe")
         assert "quickstart-0" in page.inline("kubectl get pods")
         assert "ByzantineFault" in page.inline("kubectl get dwcp CLUSTER")
+
+
+def test_the_commands_of_the_plugin_guide_work(
+    make: Make, sandbox: Sandbox, namespace: str, tools: dict[str, str], tmp_path: Path
+) -> None:
+    demo = make("demo", upgrade={"settleTime": "0s"})
+    backups.claim(sandbox, namespace)
+    demo.wait_available(120)
+    with Page("how-to/kubectl-plugin.md", tmp_path, tools) as page:
+        page.own["etcdctl get"] = shlex.join([*sandbox.enter, f"{ensure('etcd')}/etcdctl", "get"])
+        page.run("kubectl dwcp status", "kubectl dwcp logs", "kubectl dwcp report")
+        page.run("kubectl dwcp put", "kubectl dwcp get", "kubectl dwcp watch")
+        page.serve("kubectl dwcp gateway", ready="etcd's API")
+        page.run("etcdctl get")
+        page.serve("kubectl dwcp console", ready="Console")
+        page.run("kubectl dwcp backup", "kubectl dwcp hand-over", "kubectl dwcp restart")
+        page.run("kubectl dwcp replace", "kubectl dwcp hibernate on", "kubectl dwcp hibernate off")

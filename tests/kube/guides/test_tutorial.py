@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 import shutil
 from pathlib import Path
 
 import pytest
 
 from support import pages
+from support.kube.plugin import shell_environment
 from support.kube.product import ROOT
 from support.sandbox.cluster import Sandbox
 
@@ -20,9 +19,5 @@ def test_the_commands_of_the_kubernetes_tutorial_work(
     sandbox: Sandbox, namespace: str, tmp_path: Path
 ) -> None:
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    command = [*sandbox.enter, str(sandbox.programs / "kubectl"), f"--namespace={namespace}"]
-    (tmp_path / "kubectl").write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
-    (tmp_path / "kubectl").chmod(0o755)
-    path = f"{tmp_path}:{os.environ['PATH']}"
-    environment = {**os.environ, **sandbox.environment(), "PATH": path}
+    environment = shell_environment(sandbox, namespace, tmp_path)
     pages.run(ROOT / "docs" / "tutorial" / "kubernetes.md", tmp_path, environment)

@@ -17,7 +17,7 @@ from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
 from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster_state import StoredGenesis
+from dwcp_operator.cluster_state import MemberContact, StoredGenesis
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
@@ -66,6 +66,11 @@ class _ReadOnlyPlatform(KubePlatform):
     async def read(self) -> bool:
         self._remember(await read_without_secrets(self._writer.api, self._raw))
         return True
+
+    def contact(self, name: str) -> MemberContact:
+        """Members are asked by name: a forwarded port can replace a name, but not a Pod's IP."""
+        contact = super().contact(name)
+        return replace(contact, current_url=contact.current_url and contact.client_url)
 
     def _genesis(self) -> StoredGenesis | None:
         """The published copy is in a Secret. The observer gets its signatures from the members."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-import ssl
 import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
@@ -21,12 +20,11 @@ import msgspec
 from aiohttp import web
 
 from dwcp import errors
-from dwcp.client import Client
-from dwcp.identity import Ed25519Signer
+from dwcp._client.directory import parse_files
+from dwcp.client import client_of
 from dwcp.wire.codes import Code
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.epoch_chain import RecordChain, read_records
-from dwcp.wire.records import EpochRecord, SignedGenesis
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import EpochRecord
 from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
 from dwcp_console.monitor import Monitor
@@ -38,7 +36,7 @@ from dwcp_gateway.backend import Backend
 from dwcp_operator.kube.api import CLUSTER, SECRET, ApiError, KubeApi
 from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
 from dwcp_operator.kube.objects.names import Object
-from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, EPOCHS, GENESIS, data_of
+from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, GENESIS, data_of
 from dwcp_operator.kube.snapshot import subject_of
 
 IDLE_S: Final = 600.0
@@ -49,7 +47,9 @@ _NAME: Final = "[a-z0-9-]{1,63}"
 
 
 @dataclass(frozen=True, slots=True)
-class _User:
+class User:
+    """A signed-in user. `api` has the user's credentials."""
+
     name: str
     api: KubeApi
     expires_s: float
@@ -85,7 +85,7 @@ class KubeSite:
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
-        self._users: dict[str, _User] = {}
+        self._users: dict[str, User] = {}
         self._watched: dict[str, _Watched] = {}
         self._backends: dict[tuple[bytes | None, ...], tuple[Backend, float]] = {}
         self.documents = Documents()
@@ -133,7 +133,7 @@ class KubeSite:
         if len(earlier) >= SESSIONS_PER_USER_MAX:
             del self._users[earlier[0]]
         key = secrets.token_urlsafe(32)
-        self._users[key] = _User(name, api, time.monotonic() + TOKEN_S)
+        self._users[key] = User(name, api, time.monotonic() + TOKEN_S)
         return key
 
     def sign_out(self, request: web.Request) -> None:
@@ -156,12 +156,7 @@ class KubeSite:
             raise errors.Refused(Code.INVALID_ARGUMENT, "this is not the name of a namespace")
         with refusals():
             resources = await api.list(CLUSTER, namespace or None)
-        columns = ("summary", "ready", "mode", "primary")
-        return [
-            {"name": "{namespace}/{name}".format_map(raw["metadata"])}
-            | {column: raw.get("status", {}).get(column) for column in columns}
-            for raw in resources
-        ]
+        return [row_of(raw) for raw in resources]
 
     async def monitor(self, request: web.Request) -> Monitor:
         """The cluster's monitor, if the user may read the resource. Pages poll this."""
@@ -192,7 +187,7 @@ class KubeSite:
         """The actions on a cluster. The API server checks the user's rights for each."""
         return KubeActions(*await self._resource(request))
 
-    def _user(self, request: web.Request) -> _User:
+    def _user(self, request: web.Request) -> User:
         user = self._users.get(request.cookies.get(COOKIE, ""))
         if user is None or user.expires_s <= time.monotonic():
             raise errors.Refused(Code.UNAUTHENTICATED, "sign in first")
@@ -216,9 +211,19 @@ class KubeSite:
         # the client that uses it.
         key = tuple(files.get(name) for name in (GENESIS, CLIENT_KEY, AUTHORITY))
         known = self._backends.get(key)
-        backend = known[0] if known else Backend(await _client(files).__aenter__(), TIMEOUT_MS)
+        if known is None:
+            backend = Backend(await client_of(parse_files(files)).__aenter__(), TIMEOUT_MS)
+        else:
+            backend = known[0]
         self._backends[key] = backend, time.monotonic()
         return backend
+
+
+def row_of(raw: Object) -> Object:
+    """A resource's row in the list of clusters."""
+    columns = ("summary", "ready", "mode", "primary")
+    name = "{namespace}/{name}".format_map(raw["metadata"])
+    return {"name": name} | {column: raw.get("status", {}).get(column) for column in columns}
 
 
 @asynccontextmanager
@@ -239,17 +244,3 @@ async def _client_files(api: KubeApi, raw: Object) -> dict[str, bytes] | None:
             if error.reason != "Forbidden":
                 raise
     return None
-
-
-def _client(files: dict[str, bytes]) -> Client:
-    """A client from its Secret. Raises errors.BadCluster."""
-    try:
-        authority = files.get(AUTHORITY, b"").decode()
-        return Client.connect(
-            decoder_of(SignedGenesis)(files[GENESIS]),
-            Ed25519Signer(bytes.fromhex(files[CLIENT_KEY].decode())),
-            authority=ssl.create_default_context(cadata=authority) if authority else None,
-            records=read_records(files[EPOCHS]) if EPOCHS in files else (),
-        )
-    except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
-        raise errors.BadCluster("the client's Secret is damaged: restore it") from None

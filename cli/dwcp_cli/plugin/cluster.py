@@ -1,0 +1,200 @@
+"""One DWCPCluster as the plugin's commands use it, and the options that name it.
+
+The resource stays a dict: the models load slowly, and refuse the fields of a newer operator.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Callable, Coroutine
+from contextlib import closing
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED
+from dwcp_cli.common.options import stacked
+from dwcp_cli.common.output import cell_text, warn
+from dwcp_cli.plugin.kubectl import Kubectl, KubeError, Object
+
+if TYPE_CHECKING:
+    from dwcp._client.directory import ClientFiles
+    from dwcp_cli.plugin.port_forward import PortForward
+
+_T = TypeVar("_T")
+
+
+def _remember(context: click.Context, option: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        context.meta.setdefault(__name__, {})[option.name] = value
+
+
+def _option(*names: str, metavar: str, text: str) -> Callable[[Any], Any]:
+    return click.option(*names, metavar=metavar, help=text, expose_value=False, callback=_remember)
+
+
+KUBECTL_OPTIONS: Final = stacked(
+    _option("-n", "--namespace", metavar="NAME", text="The namespace, if not the context's."),
+    _option("--context", metavar="NAME", text="The kubeconfig context to use."),
+    _option("--kubeconfig", metavar="FILE", text="The kubeconfig file to use."),
+    _option("--as", metavar="USER", text="The user to impersonate."),
+)
+"""They work before and after the command's name."""
+CLIENT_OPTION: Final = _option(
+    "--client",
+    metavar="NAME",
+    text="Act as this client.  [default: the first in spec.clients whose Secret you may read]",
+)
+
+
+def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the argument NAME and kubectl's options. The command gets the KubeCluster first."""
+
+    @click.argument("name")
+    @wraps(command)
+    def run(name: str, **arguments: object) -> None:
+        if not re.fullmatch("[a-z0-9][a-z0-9.-]*", name):
+            raise click.UsageError(f"{name!r} is not a cluster's name: see `kubectl get dwcp`")
+        context = click.get_current_context()
+        flags = dict(context.meta.get(__name__, {}))
+        client = flags.pop("client", None)
+        kubectl = Kubectl([f"--{flag}={value}" for flag, value in flags.items()])
+        context.call_on_close(kubectl.close)
+        raw = kubectl.find("dwcpclusters.dwcp.dev", name)
+        if raw is None:
+            advice = "see `kubectl get dwcp -A`, and name the namespace with -n"
+            raise KubeError(EXIT_NO_CLUSTER, f"no DWCPCluster {name} in this namespace: {advice}")
+        with closing(KubeCluster(kubectl, raw, client)) as cluster:
+            command(cluster, **arguments)
+
+    return KUBECTL_OPTIONS(run)
+
+
+def condition(raw: Object, kind: str) -> Object:
+    """A condition of a resource. Its fields are empty until the operator has written it."""
+    written = (one for one in raw.get("status", {}).get("conditions", []) if one["type"] == kind)
+    return next(written, {"status": "", "reason": "", "message": ""})
+
+
+class KubeCluster:
+    """A cluster, and the ways to its members. `raw` is the resource as it was read last.
+
+    Methods raise KubeError.
+    """
+
+    def __init__(self, kubectl: Kubectl, raw: Object, client: str | None = None) -> None:
+        self.kubectl, self.raw = kubectl, raw
+        self.name: str = raw["metadata"]["name"]
+        self.namespace: str = raw["metadata"]["namespace"]
+        self._client = client
+        self._forwards: dict[tuple[str, int], PortForward] = {}
+
+    def path(self, resource: str) -> str:
+        """The API's path of something in the cluster's namespace, such as pods/demo-0."""
+        root = f"/apis/{self.raw['apiVersion']}" if resource.startswith("dwcp") else "/api/v1"
+        return f"{root}/namespaces/{self.namespace}/{resource}"
+
+    def get(self, resource: str) -> Object:
+        """Read an object or a list in the cluster's namespace."""
+        return self.kubectl.request("GET", self.path(resource))
+
+    def read(self) -> Object:
+        """Read the resource again."""
+        self.raw = self.get(f"dwcpclusters/{self.name}")
+        return self.raw
+
+    def patch(self, patch: Object) -> None:
+        """Apply a merge patch to the resource."""
+        path = self.path(f"dwcpclusters/{self.name}?fieldManager=kubectl-dwcp")
+        self.raw = self.kubectl.request("PATCH", path, patch)
+
+    def require_awake(self) -> None:
+        """Fail if the members are stopped on purpose."""
+        if self.raw["spec"].get("hibernate"):
+            advice = f"run `kubectl dwcp hibernate off {self.name} -n {self.namespace}`"
+            raise KubeError(EXIT_REFUSED, f"{self.name} is hibernated: {advice}")
+
+    # --- the members ---------------------------------------------------------------------------
+
+    def client_files(self) -> ClientFiles:
+        """A client's key and genesis from its Secret. Also raises BadCluster."""
+        from dwcp._client.directory import parse_files
+
+        self.require_awake()
+        data = self._client_secret().get("data", {})
+        self.check_port_forward()
+        return parse_files({name: base64.b64decode(value) for name, value in data.items()})
+
+    def _client_secret(self) -> Object:
+        first, *others = clients = self.raw["spec"].get("clients", ["default"])
+        names = {first: f"{self.name}-client"} | {c: f"{self.name}-client-{c}" for c in others}
+        if self._client not in (None, *clients):
+            raise KubeError(EXIT_BAD_INPUT, f"--client must be one of {', '.join(clients)}")
+        refusals = []
+        for client in [self._client] if self._client else clients:
+            try:
+                return self.get(f"secrets/{names[client]}")
+            except KubeError as error:
+                if error.status == 404:
+                    advice = f"see `kubectl dwcp status {self.name} -n {self.namespace}`"
+                    raise KubeError(EXIT_NO_CLUSTER, f"{error}: {advice}") from None
+                if error.status != 403:
+                    raise
+                refusals.append(error)
+        raise refusals[0]
+
+    def check_port_forward(self) -> None:
+        """Fail now if the right is missing. A client would retry, and then report a timeout."""
+        members = self.raw.get("status", {}).get("members") or [{"name": f"{self.name}-0"}]
+        try:
+            self.get(f"pods/{members[0]['name']}/portforward")
+        except KubeError as error:
+            if error.status == 403:  # others say that this is no WebSocket, or the Pod is gone
+                raise
+
+    def local_address(self, host: str, port: int) -> tuple[str, int]:
+        """Where to connect instead of a member's name in cluster DNS. Other names stay."""
+        from dwcp_cli.plugin.port_forward import LOOPBACK, PortForward
+
+        name = re.escape(self.name)
+        member = re.match(rf"({name}-[0-9]+)\.{name}-members\.", host)
+        if member is None:
+            return host, port
+        if (member[1], port) not in self._forwards:
+            path = self.path(f"pods/{member[1]}/portforward?ports={port}")
+            self._forwards[member[1], port] = PortForward(self.kubectl.socket_path, path)
+        return LOOPBACK, self._forwards[member[1], port].server_address[1]
+
+    def close(self) -> None:
+        """Stop listening on the forwarded ports."""
+        for forward in self._forwards.values():
+            forward.close()
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Like asyncio.run, on a loop that resolves the members' names to forwarded ports.
+
+        Only the address changes. Clients still check certificates against the name or the record.
+        """
+        import asyncio
+
+        from dwcp import errors
+
+        local_address = self.local_address
+
+        class Loop(asyncio.SelectorEventLoop):
+            async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+                if isinstance(host, str) and (local := local_address(host, port))[0] != host:
+                    # Without flags: AI_ADDRCONFIG can hide the loopback address.
+                    return await super().getaddrinfo(*local, type=options.get("type", 0))
+                return await super().getaddrinfo(host, port, **options)
+
+        try:
+            with asyncio.Runner(loop_factory=Loop) as runner:
+                return runner.run(work)
+        except errors.TimedOut:
+            for (pod, _), forward in self._forwards.items():
+                if forward.problem:
+                    warn(f"cannot forward a port to {pod}: {cell_text(forward.problem)}")
+            raise

@@ -1,0 +1,27 @@
+"""`put`, `get`, `del` and `watch`: the commands of `dwcp`, with NAME in place of --data."""
+
+from __future__ import annotations
+
+import click
+
+from dwcp_cli.data import keys
+from dwcp_cli.data import watch as watching
+from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
+
+
+def _on_kubernetes(local: click.Command) -> click.Command:
+    @click.command(local.name, help=local.help, epilog=keys.EXIT_HELP.replace(" in DIR", ""))
+    @on_cluster
+    @CLIENT_OPTION
+    def command(cluster: KubeCluster, **arguments: object) -> None:
+        assert local.callback is not None, "it is no group"
+        local.callback(source=cluster, **arguments)
+
+    command.params += [param for param in local.params if param.name != "source"]
+    return command
+
+
+put = _on_kubernetes(keys.put)
+get = _on_kubernetes(keys.get)
+delete = _on_kubernetes(keys.delete)
+watch = _on_kubernetes(watching.watch)

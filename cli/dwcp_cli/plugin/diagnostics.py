@@ -1,0 +1,45 @@
+"""`kubectl dwcp status` and `report`."""
+
+from __future__ import annotations
+
+from itertools import chain
+from pathlib import Path
+
+import click
+
+from dwcp_cli.cluster.lifecycle import WATCH, show_status
+from dwcp_cli.common.output import OUTPUT, RESULT
+from dwcp_cli.common.progress import progress
+from dwcp_cli.diagnostics.report import TARGET, save_report
+from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
+
+
+@click.command()
+@on_cluster
+@OUTPUT
+@WATCH
+def status(cluster: KubeCluster, output: str, *, watch: bool) -> None:
+    """Show the cluster and every member, as the operator saw them last.
+
+    The exit code is 1 unless the cluster is available, which means that a write would succeed.
+    """
+    from dwcp_operator.diagnostics.status import resource_status
+
+    readings = chain([cluster.raw], iter(cluster.read, None))
+    show_status(lambda: resource_status(next(readings)), output, watch=watch)
+
+
+@click.command()
+@on_cluster
+@TARGET
+@RESULT
+def report(cluster: KubeCluster, target: Path | None) -> None:
+    """Collect the resource, events, logs and versions in one archive for a bug report.
+
+    It reads no Secret. If you may not read a part, the archive contains the refusal instead.
+    """
+    from dwcp_operator.diagnostics.report import kubernetes_files
+
+    with progress("collecting"):
+        files = dict(kubernetes_files(cluster.name, cluster.namespace, cluster.kubectl.command))
+    save_report(target, files)

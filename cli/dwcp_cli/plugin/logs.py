@@ -1,0 +1,104 @@
+"""`kubectl dwcp logs`: the logs of all members as one.
+
+`kubectl logs --selector` neither sorts the lines nor follows a Pod that is created again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import queue
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+import click
+
+from dwcp_cli.common.output import cell_text, warn
+from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
+from dwcp_cli.plugin.kubectl import ANSWER_S_MAX, KubeError
+
+LIST_EVERY_S: Final = 2.0
+LINES_WAITING_MAX: Final = 1000
+
+
+class _Line(NamedTuple):
+    stamp: str
+    """The node's time of the line. Its width is fixed, so it sorts as text."""
+    pod: str
+    text: str
+
+
+@click.command()
+@on_cluster
+@click.option("-f", "--follow", is_flag=True, help="Print new lines, also those of new members.")
+@click.option(
+    "--tail", type=click.IntRange(min=1), metavar="N", help="Only each member's last N lines."
+)
+def logs(cluster: KubeCluster, *, follow: bool, tail: int | None) -> None:
+    """Print the logs of all members in the order of time, each line after its member's name."""
+    limit = {} if tail is None else {"tailLines": str(tail)}
+    last: dict[str, str] = {}
+    for line in heapq.merge(*(_so_far(cluster, pod, limit) for pod in _pods(cluster))):
+        last[line.pod] = line.stamp
+        _print(line)
+    if follow:
+        with suppress(KeyboardInterrupt):
+            _follow(cluster, last)
+
+
+def _print(line: _Line) -> None:
+    click.echo(f"{line.pod} {cell_text(line.text)}")
+
+
+def _pods(cluster: KubeCluster) -> list[str]:
+    selector = urlencode({"labelSelector": f"dwcp.dev/cluster={cluster.name},dwcp.dev/member"})
+    return [pod["metadata"]["name"] for pod in cluster.get(f"pods?{selector}")["items"]]
+
+
+def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_Line]:
+    asked = urlencode({"container": "replica", "timestamps": "true", **query})
+    timeout_s = None if "follow" in query else ANSWER_S_MAX
+    with cluster.kubectl.stream(
+        "GET", cluster.path(f"pods/{pod}/log?{asked}"), None, timeout_s
+    ) as log:
+        for line in log:
+            stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
+            if stamp[:1].isdigit():  # else it is the node's remark that the container is gone
+                yield _Line(stamp, pod, text)
+
+
+def _so_far(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_Line]:
+    try:
+        yield from _lines(cluster, pod, query)
+    except KubeError as error:
+        if error.status == 403:
+            raise
+        warn(f"no log of {pod}: {error}")
+
+
+def _follow(cluster: KubeCluster, last: dict[str, str]) -> None:
+    """Keep a thread reading each member's log, from the line after the last one printed."""
+    waiting: queue.Queue[_Line] = queue.Queue(LINES_WAITING_MAX)
+    readers: dict[str, threading.Thread] = {}
+
+    def read(pod: str) -> None:
+        after = last.get(pod, "")
+        query = {"follow": "true"} | ({"sinceTime": after} if after else {})
+        with suppress(KubeError):  # the Pod is starting or gone, and the next list tells which
+            for line in _lines(cluster, pod, query):
+                if line.stamp > after:  # sinceTime is rounded down to a second
+                    waiting.put(line)
+                    last[pod] = line.stamp
+
+    while True:
+        readers = {pod: reader for pod, reader in readers.items() if reader.is_alive()}
+        for pod in set(_pods(cluster)) - readers.keys():
+            readers[pod] = threading.Thread(target=read, args=(pod,), daemon=True)
+            readers[pod].start()
+        due_s = time.monotonic() + LIST_EVERY_S
+        with suppress(queue.Empty):
+            while (left_s := due_s - time.monotonic()) > 0:
+                _print(waiting.get(timeout=left_s))

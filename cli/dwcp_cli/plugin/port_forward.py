@@ -1,0 +1,108 @@
+"""Forwards local ports to the members' Pods.
+
+Each connection gets its own WebSocket to the API server, which finds the Pod by name. So a forward
+has no state that a restart of the Pod could break. With `kubectl port-forward`, all connections
+share one tunnel, which ends when the Pod does, or when any one of them is reset.
+
+The bytes pass through unchanged: TLS runs between the client and the member.
+"""
+
+from __future__ import annotations
+
+import socket
+import socketserver
+import threading
+from contextlib import suppress
+from typing import Final
+
+from websockets.exceptions import InvalidStatus, WebSocketException
+from websockets.sync.client import ClientConnection, unix_connect
+from websockets.typing import Subprotocol
+
+from dwcp_cli.common.output import cell_text, warn
+from dwcp_cli.plugin.kubectl import refusal
+
+LOOPBACK: Final = "127.0.0.1"
+CONNECTIONS_MAX: Final = 64
+_PROTOCOL: Final = Subprotocol("v4.channel.k8s.io")
+"""Each message starts with the number of its channel. A channel's first message is the port."""
+_DATA: Final = b"\0"
+
+
+class PortForward(socketserver.ThreadingTCPServer):
+    """Listens on a free loopback port, in threads that end with the process.
+
+    `path` is the Pod's portforward resource. `problem` says why the last connection failed.
+    """
+
+    daemon_threads = True
+    request_queue_size = CONNECTIONS_MAX
+
+    def __init__(self, socket_path: str, path: str) -> None:
+        super().__init__((LOOPBACK, 0), socketserver.BaseRequestHandler)
+        self.problem = ""
+        self._socket_path, self._path = socket_path, path
+        self._free = threading.Semaphore(CONNECTIONS_MAX)
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        with suppress(OSError):  # the socket was closed
+            while True:
+                self.process_request(*self.get_request())
+
+    def close(self) -> None:
+        """Stop listening. `serve_forever` and `shutdown` would take half a second for this."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+        self.server_close()
+
+    def finish_request(self, request: object, client_address: object) -> None:  # noqa: ARG002
+        """Forward one connection until either side closes it."""
+        assert isinstance(request, socket.socket), "this is a TCP server"
+        if not self._free.acquire(blocking=False):
+            return
+        try:
+            request.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with unix_connect(
+                self._socket_path,
+                f"ws://localhost{self._path}",
+                subprotocols=[_PROTOCOL],
+                compression=None,
+                ping_interval=None,  # the client has its own heartbeat
+                close_timeout=1,
+            ) as tunnel:
+                self.problem = ""
+                threading.Thread(target=_send, args=(request, tunnel), daemon=True).start()
+                with suppress(OSError, WebSocketException):
+                    self._receive(tunnel, request)
+        except InvalidStatus as error:
+            answer = refusal(error.response.status_code, bytes(error.response.body))
+            # A Pod that is down comes back. Without a right, a long command would wait in silence.
+            if answer.status in (401, 403) and answer.message != self.problem:
+                warn(cell_text(answer.message))
+            self.problem = answer.message
+        except (OSError, WebSocketException) as error:
+            self.problem = str(error)
+        finally:
+            self._free.release()
+            with suppress(OSError):
+                request.shutdown(socket.SHUT_RDWR)  # wakes the thread that reads it
+
+    def _receive(self, tunnel: ClientConnection, local: socket.socket) -> None:
+        begun: set[bytes] = set()
+        while True:
+            message = tunnel.recv(decode=False)
+            channel, data = message[:1], message[1:]
+            if channel not in begun:
+                begun.add(channel)
+            elif channel == _DATA:
+                local.sendall(data)
+            else:
+                self.problem = data.decode(errors="replace")
+
+
+def _send(local: socket.socket, tunnel: ClientConnection) -> None:
+    with suppress(OSError, WebSocketException):
+        while data := local.recv(65536):
+            tunnel.send(_DATA + data)
+    tunnel.close()

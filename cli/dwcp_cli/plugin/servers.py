@@ -1,0 +1,70 @@
+"""`kubectl dwcp console` and `gateway`: servers on this machine, for a cluster on Kubernetes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+import click
+
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
+from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
+
+_port: Final = partial(
+    click.option,
+    "--port",
+    type=click.IntRange(0, 65535),
+    show_default=True,
+    help="The port on 127.0.0.1. 0 chooses a free one.",
+)
+
+
+@click.command()
+@on_cluster
+@CLIENT_OPTION
+@_port(default=2379)
+def gateway(cluster: KubeCluster, port: int) -> None:
+    """Serve etcd's v3 API on this machine, until you press Ctrl-C.
+
+    Every answer is checked: enough members have signed it. All users of this machine can connect,
+    and have the client's permissions, unless you have run `etcdctl auth enable`.
+    """
+    from dwcp.errors import BadCluster
+    from dwcp_gateway.process import Options, serve
+
+    def on_ready(url: str) -> None:
+        click.echo(f"etcd's API, gRPC and JSON, on {url}")
+
+    with _listening(port), exit_on(EXIT_NO_CLUSTER, BadCluster):
+        options = Options(cluster.client_files(), ("127.0.0.1", port))
+        cluster.run(serve(options, lambda _backends: {}, on_ready))
+
+
+@click.command()
+@on_cluster
+@_port(default=8090)
+def console(cluster: KubeCluster, port: int) -> None:
+    """Serve the web console on this machine, until you press Ctrl-C.
+
+    Open the address that it prints. The address contains a key: whoever on this machine has it can
+    use the console with your rights.
+    """
+    cluster.check_port_forward()
+    from dwcp_operator.kube.console.personal import serve_personal
+
+    def on_ready(url: str) -> None:
+        click.echo(f"Console: {url}")
+
+    path = cluster.kubectl.socket_path
+    with _listening(port):
+        cluster.run(serve_personal(path, cluster.namespace, cluster.name, port, on_ready))
+
+
+@contextmanager
+def _listening(port: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        fail(EXIT_REFUSED, f"cannot listen on port {port}: {error}. Choose another with --port")

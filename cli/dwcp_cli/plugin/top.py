@@ -1,0 +1,70 @@
+"""`kubectl dwcp top`: the view of `dwcp top`, for a cluster on Kubernetes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+
+from dwcp_cli.diagnostics.top import Top, require_terminal
+from dwcp_cli.plugin.changes import request_hand_over, request_restart
+from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
+from dwcp_cli.plugin.kubectl import KubeError
+from dwcp_operator.diagnostics.status import resource_status
+
+
+@click.command()
+@on_cluster
+def top(cluster: KubeCluster) -> None:
+    """Watch members, speed and events of a cluster."""
+    require_terminal(f"kubectl dwcp status {cluster.name} --watch")
+    Top(_Source(cluster)).run()
+
+
+class _Source:
+    program = "kubectl dwcp"
+    actions = (("r", "restart", "Restart members"), ("h", "hand-over", "Hand over"))
+
+    def __init__(self, cluster: KubeCluster) -> None:
+        self._cluster = cluster
+        self._shown: set[tuple[str, str]] = set()
+        self._refusals: list[tuple[str, str]] = []
+        try:
+            cluster.check_port_forward()
+        except KubeError as error:
+            self._refusals.append(("", f"The speed is not shown: {error}"))
+
+    def status(self) -> dict[str, Any]:
+        try:
+            return resource_status(self._cluster.read())
+        except KubeError as error:
+            return resource_status({**self._cluster.raw, "status": {"summary": str(error)}})
+
+    def reachable(self, endpoint: str) -> str:
+        url = urlsplit(endpoint)
+        host, port = self._cluster.local_address(url.hostname or "", url.port or 0)
+        return f"{url.scheme}://{host}:{port}"
+
+    def new_events(self) -> list[str]:
+        uid = self._cluster.raw["metadata"]["uid"]
+        try:
+            events = self._cluster.get(f"events?fieldSelector=involvedObject.uid={uid}")["items"]
+            lines = {
+                (one["metadata"]["creationTimestamp"], f"{one['reason']}: {one.get('message', '')}")
+                for one in events
+            }
+        except KubeError as error:
+            lines = self._shown | {("", f"Events are not shown: {error}")}
+        lines.update(self._refusals)
+        new, self._shown = lines - self._shown, lines
+        return [f"{time} {text}".strip() for time, text in sorted(new)]
+
+    async def act(self, words: str) -> tuple[bool, str]:
+        request = {"restart": request_restart, "hand-over": request_hand_over}[words]
+        try:
+            await asyncio.to_thread(request, self._cluster)
+        except KubeError as error:
+            return False, str(error)
+        return True, "The operator carries it out now."

@@ -1,0 +1,181 @@
+"""What `kubectl dwcp` asks of Kubernetes, and what it refuses. tests/kube has the real thing."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from click.testing import CliRunner, Result
+
+from dwcp_cli.plugin import changes
+from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
+from dwcp_operator.resource import cluster as resource
+from support.cli import fake_kubectl
+from support.pages import until
+
+pytestmark = pytest.mark.slow
+
+MEMBERS = ["demo-0", "demo-1", "demo-2", "demo-3"]
+
+
+def demo(annotations: dict[str, str] | None = None, spec: object = None, **status: object) -> Any:
+    metadata = {"name": "demo", "namespace": "shop", "generation": 1, "resourceVersion": "7"}
+    conditions = [{"type": "Progressing", "status": "False", "reason": "Settled", "message": ""}]
+    known = {"observedGeneration": 1, "membership": {"epoch": 1, "names": MEMBERS}}
+    return {
+        "apiVersion": "dwcp.dev/v1alpha1",
+        "metadata": metadata | {"annotations": annotations or {}},
+        "spec": spec or {},
+        "status": known | {"conditions": conditions} | status,
+    }
+
+
+class Kubernetes:
+    """The answers of the fake kubectl, and what it was asked."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self.answers: dict[str, list[tuple[int, object]]] = {"get": [(0, demo())]}
+
+    def save(self) -> None:
+        self._file.write_text(json.dumps(self.answers))
+
+    def run(self, line: str) -> Result:
+        self.save()
+        return CliRunner().invoke(plugin, line.split(), catch_exceptions=False)
+
+    def asked(self, method: str) -> list[Any]:
+        entries = map(json.loads, self._file.with_suffix(".log").read_text().splitlines())
+        return [rest for first, *rest in entries if first == method]
+
+
+@pytest.fixture
+def kubernetes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Kubernetes:
+    command = shlex.join([sys.executable, "-IS", fake_kubectl.__file__])
+    (tmp_path / "kubectl").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    (tmp_path / "kubectl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("ANSWERS", str(tmp_path / "answers.json"))
+    return Kubernetes(tmp_path / "answers.json")
+
+
+def test_every_command_has_valid_examples() -> None:
+    assert COMMANDS.keys() == EXAMPLES.keys()
+    context = plugin.make_context("kubectl dwcp", ["status"])
+    for name, lines in EXAMPLES.items():
+        for line in lines:
+            plugin.get_command(context, name).make_context(name, line.split())
+
+
+def test_the_annotations_are_those_of_the_operator() -> None:
+    for name in ("PAUSED", "RESTART", "REMOVE_MEMBERS", "HAND_OVER"):
+        assert getattr(changes, name) == getattr(resource, f"{name}_ANNOTATION")
+
+
+def test_kubectl_gets_the_flags_from_before_and_after_the_command(kubernetes: Kubernetes) -> None:
+    kubernetes.answers["PATCH demo"] = [(200, demo())]
+    line = "--context c -n first restart demo --no-wait -n shop --kubeconfig k --as ann"
+    assert kubernetes.run(line).exit_code == 0
+    flags = {"--context=c", "--namespace=shop", "--kubeconfig=k", "--as=ann"}
+    assert [set(words[:4]) for words, _ in kubernetes.asked("kubectl")] == [flags, flags]
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        ("Error from server (Forbidden): cannot get", 1),
+        ("error: the server doesn't have a resource type", 3),
+        ("Unable to connect to the server", 4),
+    ],
+)
+def test_errors_of_kubectl_get_our_exit_codes(
+    kubernetes: Kubernetes, error: str, code: int
+) -> None:
+    kubernetes.answers["get"] = [(1, error)]
+    result = kubernetes.run("status demo")
+    assert (result.exit_code, result.stderr) == (code, f"{error}\n")
+
+
+@pytest.mark.parametrize(
+    ("raw", "line", "message"),
+    [
+        (demo({changes.PAUSED: "true"}), "hibernate on demo", "is paused"),
+        (demo(spec={"hibernate": True}), "restart demo", "hibernate off demo"),
+        (demo(), "replace demo demo-9", "demo-9 is not a member"),
+        (demo(), "hand-over demo", "no leader"),
+        (demo(membership={"names": ["demo-0"]}), "hand-over demo", "no other member"),
+        (demo(), "get demo k --client web", "one of default"),
+        (demo(), "status a/b", "not a cluster's name"),
+    ],
+)
+def test_a_request_that_cannot_work_changes_nothing(
+    kubernetes: Kubernetes, raw: Any, line: str, message: str
+) -> None:
+    kubernetes.answers["get"] = [(0, raw)]
+    result = kubernetes.run(line)  # the fake has no answer to any request
+    assert result.exit_code in (1, 2)
+    assert message in result.stderr
+
+
+def test_replace_keeps_a_request_that_somebody_made_meanwhile(kubernetes: Kubernetes) -> None:
+    kubernetes.answers["PATCH demo"] = [(409, {"message": "modified"}), (200, demo())]
+    kubernetes.answers["GET demo"] = [(200, demo({changes.REMOVE_MEMBERS: "gone-1, demo-2"}))]
+    assert kubernetes.run("replace demo demo-1 --no-wait").exit_code == 0
+    _, (_, patch) = kubernetes.asked("PATCH")
+    annotations = {changes.REMOVE_MEMBERS: "demo-1,demo-2"}
+    assert patch == {"metadata": {"resourceVersion": "7", "annotations": annotations}}
+
+
+def test_the_status_from_before_a_restart_is_not_success(kubernetes: Kubernetes) -> None:
+    old = demo(upgrade={"revision": "a", "stable": {"restart": "earlier"}})
+    kubernetes.answers |= {"get": [(0, old)], "PATCH demo": [(200, old)], "GET demo": [(200, old)]}
+    result = kubernetes.run("restart demo --timeout 0.1")
+    assert result.exit_code == 1
+    assert "not complete within 0.1 s" in result.stderr
+
+
+def test_a_backup_uses_the_storage_and_key_of_the_others(kubernetes: Kubernetes) -> None:
+    def backup(name: str, **spec: object) -> object:
+        return {"metadata": {"name": name}, "spec": {"cluster": "demo", "claim": "c", **spec}}
+
+    daily = backup("daily", keySecretName="key", every="60s", suspend=True)
+    kubernetes.answers["POST dwcpbackups"] = [(201, backup("demo-x"))]
+    kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, backup("plain")]})]
+    assert "--like: daily, plain" in kubernetes.run("backup demo").stderr
+    kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, backup("b", cluster="b")]})]
+    assert kubernetes.run("backup demo --no-wait").exit_code == 0
+    ((_, created),) = kubernetes.asked("POST")
+    assert created["spec"] == {"cluster": "demo", "claim": "c", "keySecretName": "key"}
+
+
+def test_logs_are_sorted_and_cannot_control_the_terminal(kubernetes: Kubernetes) -> None:
+    pods = {"items": [{"metadata": {"name": name}} for name in MEMBERS[:3]]}
+    logs = [(200, "1 a\n3 c\x1b[2J\n"), (400, {"message": "waiting to start"}), (200, "2 b\n")]
+    kubernetes.answers |= {"GET pods": [(200, pods)], "GET log": logs}
+    result = kubernetes.run("logs demo")
+    assert result.stdout == "demo-0 a\ndemo-2 b\ndemo-0 c\\x1b[2J\n"
+    assert result.stderr == "warning: no log of demo-1: waiting to start\n"
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_no_signal_leaves_the_proxy_behind(kubernetes: Kubernetes, number: int) -> None:
+    kubernetes.answers["GET demo"] = [(200, demo(primary="later"))]
+    kubernetes.save()
+    start = "import signal, sys; signal.signal(2, signal.default_int_handler); "
+    start += "sys.argv[0] = 'kubectl-dwcp'; import dwcp_cli; dwcp_cli.main()"
+    command = [sys.executable, "-c", start, "status", "demo", "--watch", "-o", "json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert any("later" in line for line in process.stdout)
+        process.send_signal(number)
+    _, (words, pid) = kubernetes.asked("kubectl")
+    folder = Path(words[1].partition("=")[2]).parent
+    until(lambda: not folder.exists(), "the end of the proxy")
+    assert not psutil.pid_exists(pid)

@@ -1,0 +1,47 @@
+"""Stands in for `kubectl get` and `kubectl proxy`. The file in $ANSWERS says what they answer.
+
+It maps "METHOD LAST-PART-OF-THE-PATH" to a list of [status, body]; the last one repeats. Each
+command line and request is added to the file $ANSWERS.log.
+"""
+
+import json
+import os
+import socketserver
+import sys
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+
+
+def main() -> None:
+    file = Path(os.environ["ANSWERS"])
+    answers = json.loads(file.read_text())
+
+    def log(*entry: object) -> None:
+        with file.with_suffix(".log").open("a") as out:
+            print(json.dumps(entry), file=out)
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            log(self.command, self.path, json.loads(body or "null"))
+            left = answers[f"{self.command} {self.path.partition('?')[0].rpartition('/')[2]}"]
+            status, answer = left.pop(0) if len(left) > 1 else left[0]
+            self.send_response_only(status)
+            self.end_headers()
+            self.wfile.write((answer if isinstance(answer, str) else json.dumps(answer)).encode())
+
+        do_PATCH = do_POST = do_GET  # noqa: N815
+
+    log("kubectl", sys.argv[1:], os.getpid())
+    if "proxy" not in sys.argv:
+        status, answer = answers["get"][0]
+        sys.exit(answer) if status else print(json.dumps(answer))
+        return
+    path = next(word for word in sys.argv if word.startswith("--unix-socket=")).partition("=")[2]
+    with socketserver.UnixStreamServer(path, Handler) as server:
+        print("Starting to serve", flush=True)
+        server.serve_forever()
+
+
+if __name__ == "__main__":
+    main()
