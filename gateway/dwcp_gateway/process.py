@@ -30,6 +30,7 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.garbage_collection import collect_rarely
 from dwcp_runtime.http_server import HttpServer
+from dwcp_runtime.readiness import KubeletProbes
 
 EXIT_NO_CLUSTER: Final = 3
 EXIT_ADDRESS: Final = 4
@@ -129,6 +130,7 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
     """Serve on the running loop until a signal. Raises BadCluster, BadUsersError, OSError."""
     rpc_server, json_server = server_classes()
     stop = stop_on_signal()
+    kubelet = KubeletProbes(stop.is_set)
     if (parent := multiprocessing.parent_process()) is not None:
         # A worker must not outlive a parent that was killed.
         asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
@@ -141,7 +143,7 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
             open_port(runner, rpc, *options.listen, options.tls, shared=options.workers > 1)
         )
         if options.probes is not None:
-            probes = HttpServer(probes_runner(backends.own, metrics), metrics.evicted)
+            probes = HttpServer(probes_runner(backends.own, metrics, kubelet), metrics.evicted)
             stack.push_async_callback(probes.close)
             await probes.start(*options.probes)
         url = url_of(options.listen[0], port, options.tls)
@@ -149,6 +151,7 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
         on_ready(url)
         collect_rarely()
         await stop.wait()
+        await kubelet.wait_for_gap()
 
 
 def _cannot_listen(options: Options, error: OSError) -> int:

@@ -26,6 +26,7 @@ from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.http_server import HttpServer
+from dwcp_runtime.readiness import KubeletProbes
 from support.gateway.harness import running
 from support.replica.authority import Authority
 
@@ -65,7 +66,7 @@ async def serving(files: TlsFiles) -> AsyncIterator[Ports]:
         backends, metrics = Backends(gateway.backend), gateway.metrics
         runner, rpc = JsonServer(backends, metrics).runner(), RpcServer(backends, metrics)
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0, files))
-        probes = HttpServer(probes_runner(gateway.backend, metrics))
+        probes = HttpServer(probes_runner(gateway.backend, metrics, KubeletProbes(lambda: False)))
         stack.push_async_callback(probes.close)
         probes_url = f"http://127.0.0.1:{await probes.start('127.0.0.1', 0)}"
         http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))

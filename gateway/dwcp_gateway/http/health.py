@@ -25,6 +25,8 @@ from dwcp_gateway.auth.account_store import UNKNOWN
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_runtime.http_server import runner_of
+from dwcp_runtime.probe_settings import QUERY
+from dwcp_runtime.readiness import KubeletProbes
 
 HEALTH_TIMEOUT_MS: Final = 3000
 CHECK_GAP_S: Final = 0.1
@@ -88,15 +90,20 @@ def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
     return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
 
 
-def probes_runner(backend: Backend, metrics: GatewayMetrics) -> web.AppRunner:
+def probes_runner(
+    backend: Backend, metrics: GatewayMetrics, kubelet: KubeletProbes
+) -> web.AppRunner:
     """The aiohttp runner for the probes, for an `HttpServer`."""
     check = SharedCheck(partial(why_unhealthy, backend, serializable=True))
 
     async def livez(_request: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
-    async def readyz(_request: web.Request) -> web.Response:
-        reason = metrics.tls.problem() or await check.result()
+    async def why_not() -> str | None:
+        return metrics.tls.problem() or await check.result()
+
+    async def readyz(request: web.Request) -> web.Response:
+        reason = await (kubelet.answer(why_not) if QUERY in request.query else why_not())
         body = msgspec.json.encode({"ready": reason is None, "reason": reason or ""})
         status = 200 if reason is None else 503
         return web.Response(body=body, status=status, content_type="application/json")

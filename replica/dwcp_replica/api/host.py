@@ -24,6 +24,9 @@ from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
 
+STOPPING = "stopping"
+"""The readiness of a replica that was asked to stop."""
+
 
 class GenesisRefusedError(Exception):
     """An offered genesis was refused and changed nothing; `status` is the HTTP status."""

@@ -8,9 +8,11 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp_replica.api.host import Host
+from dwcp_replica.api.host import STOPPING, Host
 from dwcp_replica.api.metrics import CONTENT_TYPE, ReplicaMetrics
 from dwcp_replica.api.problems import Problems
+from dwcp_runtime.probe_settings import QUERY
+from dwcp_runtime.readiness import KubeletProbes
 
 SIGNATURE_HEADER: Final = "DWCP-Signature"
 NONCE_BYTES_MAX: Final = 64
@@ -23,14 +25,20 @@ class ObserveHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
+        self.kubelet = KubeletProbes(lambda: host.readiness() == STOPPING)
 
     async def healthz(self, _request: web.Request) -> web.Response:
         """Always 200. Any answer shows that the event loop is running."""
         return web.json_response({"status": "ok"})
 
-    async def readyz(self, _request: web.Request) -> web.Response:
+    async def readyz(self, request: web.Request) -> web.Response:
         """200 while this replica votes, else 503 with the reason."""
-        if (reason := self._host.readiness()) is None:
+
+        async def why_not() -> str | None:
+            return self._host.readiness()
+
+        reason = await (self.kubelet.answer(why_not) if QUERY in request.query else why_not())
+        if reason is None:
             return web.json_response({"status": "ready"})
         return web.json_response({"status": "not-ready", "reason": reason}, status=503)
 

@@ -34,6 +34,7 @@ class ApiServer:
         envelopes = EnvelopeHandler(host, problems)
         bootstrap = BootstrapHandler(host, problems)
         observe = ObserveHandler(host, problems, metrics)
+        self.kubelet = observe.kubelet
         app = web.Application(middlewares=[problems.middleware])
         app.router.add_get("/healthz", observe.healthz)
         app.router.add_get("/readyz", observe.readyz)

@@ -24,7 +24,7 @@ from dwcp.wire.members.rekey import KeyRequest, NextKey
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.status import EvidenceView, Phase, StatusView
-from dwcp_replica.api.host import GenesisRefusedError
+from dwcp_replica.api.host import STOPPING, GenesisRefusedError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.server import ApiServer
 from dwcp_replica.consensus.outline import Outline
@@ -130,7 +130,9 @@ class ReplicaProcess:
         try:
             tls = context is not None
             _log.info("listening", extra={"phase": self.phase, "port": listen.port, "tls": tls})
-            return await self._serve(tasks)
+            code = await self._serve(tasks)
+            await self._api.kubelet.wait_for_gap()
+            return code
         finally:
             await self._api.close()
 
@@ -275,6 +277,7 @@ class ReplicaProcess:
                 _log.info("running", extra={"final": running.replay_upto, "mute": running.mute})
                 await self._until_stopped_or_removed(running)
                 await running.hand_over()
+                await self._api.kubelet.wait_for_gap()
                 # Make clients switch to other members now, or their next requests would be lost.
                 self.running = None
                 await self._api.disconnect_clients()
@@ -324,10 +327,10 @@ class ReplicaProcess:
 
     def readiness(self) -> str | None:
         """Why this replica does not vote; None when it does."""
+        if self._stop.is_set():
+            return STOPPING
         if self.refusal is not None:
             return self.refusal
-        if self._stop.is_set():
-            return "stopping"
         if self.record is None:
             return "waiting for the genesis"
         if self.running is None:

@@ -1,0 +1,10 @@
+"""What the operator's probes and the servers that answer them must agree on."""
+
+from typing import Final
+
+QUERY: Final = "kubelet"
+"""The query parameter of /readyz that marks a kubelet's probe."""
+PERIOD_S: Final = 4
+"""The time between two readiness probes."""
+WAIT_S_MAX: Final = 3600
+"""A server that answers but is not ready passes its startup probe after this long."""

@@ -1,0 +1,56 @@
+"""The probes of a container fail only if something is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+from aiohttp.test_utils import TestServer as Server
+
+from dwcp_runtime import startup_probe
+from dwcp_runtime.readiness import KubeletProbes
+
+
+async def never() -> str | None:
+    return "no quorum"
+
+
+async def test_a_probe_waits_for_a_server_that_is_about_to_be_ready() -> None:
+    reasons = [None, "changing the epoch"]
+
+    async def soon() -> str | None:
+        return reasons.pop()
+
+    assert await KubeletProbes(lambda: False).answer(soon) is None
+    assert await KubeletProbes(lambda: False, patience_s=0).answer(never) == "no quorum"
+
+
+async def test_a_server_stops_just_after_a_probe_which_passes() -> None:
+    stop = asyncio.Event()
+    kubelet = KubeletProbes(stop.is_set, period_s=1, patience_s=0.3)
+    await kubelet.answer(never)
+    stop.set()
+    gap = asyncio.create_task(kubelet.wait_for_gap())
+    assert not (await asyncio.wait([gap], timeout=0.25))[0]
+    assert await kubelet.answer(never) is None
+    await asyncio.wait_for(gap, 5)
+
+
+async def test_a_server_without_a_kubelet_stops_at_once() -> None:
+    await asyncio.wait_for(KubeletProbes(lambda: True, period_s=60).wait_for_gap(), 5)
+
+
+async def test_the_startup_probe_fails_only_for_a_server_that_does_not_answer() -> None:
+    statuses = [503, 200, 503]
+
+    async def readyz(_request: web.Request) -> web.Response:
+        return web.Response(status=statuses.pop())
+
+    app = web.Application()
+    app.router.add_get("/readyz", readyz)
+    async with Server(app) as server:
+        url = str(server.make_url("/readyz"))
+        assert await asyncio.to_thread(startup_probe.wait, url)
+        assert statuses == [503]
+        assert await asyncio.to_thread(startup_probe.wait, url, 0.1), "it lives, but is not ready"
+    assert not startup_probe.wait(url, silence_s=0)
