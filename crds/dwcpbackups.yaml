@@ -142,7 +142,8 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on.
+                description: The last generation of the spec that the operator has acted on; -1 before
+                  it has.
                 type: integer
                 default: 0
               last:
@@ -200,11 +201,11 @@ spec:
                 type: string
                 format: date-time
               conditions:
-                description: The only condition type is Complete.
+                description: Complete, and Ready and Stalled for Flux, Argo CD and `kubectl wait`.
                 type: array
                 default: []
                 items:
-                  description: Whether the last attempt produced a valid backup.
+                  description: Complete says whether the last attempt produced a valid backup.
                   type: object
                   required:
                   - type
@@ -219,6 +220,8 @@ spec:
                       type: string
                       enum:
                       - Complete
+                      - Ready
+                      - Stalled
                     status:
                       description: Whether the condition is true.
                       type: string
@@ -244,6 +247,8 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - type
+            default:
+              observedGeneration: -1
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -251,10 +256,14 @@ spec:
       type: string
       jsonPath: .spec.cluster
       description: The cluster
-    - name: Complete
+    - name: Ready
       type: string
-      jsonPath: .status.conditions[0].status
-      description: Whether the last attempt worked
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+      description: Whether the backups work
+    - name: Status
+      type: string
+      jsonPath: .status.conditions[0].reason
+      description: The result of the last attempt
     - name: Revision
       type: integer
       jsonPath: .status.last.revision

@@ -1085,7 +1085,8 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on.
+                description: The last generation of the spec that the operator has acted on; -1 before
+                  it has.
                 type: integer
                 default: 0
               mode:
@@ -1733,8 +1734,7 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
               conditions:
-                description: Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled,
-                  ZonesSpread, NodesSpread, StoreFull, Encrypted.
+                description: The conditions. Ready and Stalled sum up the others.
                 type: array
                 default: []
                 items:
@@ -1762,6 +1762,8 @@ spec:
                       - NodesSpread
                       - StoreFull
                       - Encrypted
+                      - Ready
+                      - Stalled
                     status:
                       description: Whether the condition is true.
                       type: string
@@ -1787,6 +1789,8 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - type
+            default:
+              observedGeneration: -1
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 50 && self.metadata.name.matches('^[a-z]([a-z0-9-]*[a-z0-9])?$')
           message: 'metadata.name is not a DNS label that leaves room for members'' names: use at most
@@ -1806,6 +1810,10 @@ spec:
         labelSelectorPath: .status.selector
     additionalPrinterColumns:
     - name: Ready
+      type: string
+      jsonPath: .status.conditions[?(@.type=="Ready")].status
+      description: Whether it matches its spec and accepts writes
+    - name: Members
       type: string
       jsonPath: .status.ready
       description: Ready members out of all members

@@ -65,6 +65,16 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "The store is nearly full",
     next: "At 94% of the quota, the store refuses writes.",
   },
+  "Available False StartingMembers": {
+    tone: "info",
+    title: "The members are starting",
+    next: "Nothing to do. This usually takes a few seconds.",
+  },
+  "Degraded True SecretMissing": {
+    tone: "warn",
+    title: "A key or a Secret is missing",
+    next: "Restore it from a copy. This message goes away within a minute after that.",
+  },
   "Available False Checking": {
     tone: "info",
     title: "A quorum has just formed",
@@ -128,7 +138,10 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
 /** A banner for each condition that people should know of, the worst first. */
 export function banners(conditions: Condition[]): Banner[] {
   const order: Tone[] = ["bad", "warn", "info"];
+  // Progressing repeats the cause of a member that cannot start. "Nothing to do" would be wrong then.
+  const problem = conditions.find((one) => one.type === "Degraded" && one.status === "True");
   return conditions
+    .filter((one) => one.type !== "Progressing" || one.reason !== problem?.reason)
     .flatMap((one) => {
       const name = `${one.type} ${one.status}`;
       const advice = ADVICE[`${name} ${one.reason}`] ?? ADVICE[name];

@@ -15,8 +15,10 @@ from dwcp_operator.cluster_state import (
     ServedBackup,
 )
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.pods import PodTemplate
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 
@@ -34,6 +36,9 @@ class Platform(Protocol):
         Raises UnreadableError, and UndecidedError after reporting it.
         """
 
+    async def have_keys_changed(self) -> bool:
+        """Whether keys or certificates have changed since `read`. No event tells of that."""
+
     async def write_status(self, status: ClusterStatus) -> bool:
         """Store the status; False when the resource has changed since it was read."""
 
@@ -45,6 +50,12 @@ class Platform(Protocol):
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Actions that reconcile the platform's supporting objects, by name."""
+
+    def concerns(self, seen: Situation) -> Iterator[Concern]:
+        """What is wrong with the supporting objects, and only the user can repair."""
+
+    def waits(self, seen: Situation) -> Iterator[WaitFor]:
+        """The supporting objects that do not match the resource yet."""
 
     # --- members ---------------------------------------------------------------------------------
 
@@ -106,6 +117,9 @@ class Platform(Protocol):
 
     async def create_keys(self) -> None:
         """Create the missing keys and tokens."""
+
+    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
+        """Restore lost keys from copies, if `named` has their public keys."""
 
     async def replace_client_key(self, client: str) -> None:
         """Give a client a new key."""

@@ -159,7 +159,7 @@ def check_objects(subject: Subject) -> None:
     if asked is not None:
         bodies += [
             gateway.service(subject, subject.cluster.spec.gateway),
-            gateway.disruption_budget(subject),
+            gateway.disruption_budget(subject, 2),
         ]
         bodies += [gateway.deployment(subject, asked, PodSettings("dwcp:1"))]
     for body in bodies:

@@ -34,7 +34,7 @@ from dwcp_operator.resource.cluster import (
     ClusterStatus,
     DWCPCluster,
 )
-from dwcp_operator.status.progress import activity, waiting
+from dwcp_operator.status.progress import activities, waiting
 
 Tree = dict[str, Any]
 MODES: Final = get_args(ClusterSpec.model_fields["mode"].annotation)
@@ -158,7 +158,7 @@ def _annotation(name: str, value: str) -> Tree:
 
 
 def _words(step: Step) -> str:
-    return waiting(step) if isinstance(step, WaitFor) else activity(step)
+    return waiting([step]) if isinstance(step, WaitFor) else activities([step])
 
 
 def _warnings(remaining: tuple[Step, ...]) -> Iterator[str]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -30,11 +31,13 @@ from dwcp_operator.cluster.rights import (
     describe_rights,
     wanted_rights,
 )
-from dwcp_operator.errors import ActionError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.parameters import parameter_changes, parameters_of, protocol_for
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource.access import AccessStatus, rotations
+from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rotations
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.grouping import listed
 
 
 def clients_of(record: EpochRecord) -> dict[str, bytes]:
@@ -64,6 +67,11 @@ def changes(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> Iterator
             yield f"client {name} is added"
         elif before[name] != after[name]:
             yield f"client {name} has a new key, and the old one is revoked"
+
+
+def _replacement(lost: bytes) -> str:
+    """The value of the rotation annotation that gives up this key."""
+    return f"lost-{lost.hex()[:8]}"
 
 
 class Clients:
@@ -98,14 +106,43 @@ class Clients:
 
     async def create_keys(self) -> None:
         """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
+        await self._platform.restore_client_keys(clients_of(self._chain.current))
         cluster, keys = self._platform.state.cluster, self._platform.client_keys()
         self._removed -= {*cluster.spec.clients}
+        lost = self._lost()
         for name in cluster.spec.clients:
             key, asked = keys.get(name), rotations(cluster.metadata.annotations, name)
+            if name in lost and _replacement(lost[name]) not in asked.values():
+                continue  # a new key would cut off the applications that still have the old one
             # A client may have been revoked because its key leaked, so that key never returns.
             is_good = key is not None and not is_revoked(self._chain, key.signer.public_key)
             if not is_good or key is None or not asked.items() <= key.requested.items():
                 await self._platform.replace_client_key(name)
+
+    def _lost(self) -> dict[str, bytes]:
+        """The public keys of wanted clients for which the platform has no usable key."""
+        keys, wanted = self._platform.client_keys(), self._platform.state.cluster.spec.clients
+        usable = {
+            n for n, key in keys.items() if not is_revoked(self._chain, key.signer.public_key)
+        }
+        named = clients_of(self._chain.current)
+        return {name: named[name] for name in wanted if name in named and name not in usable}
+
+    def concerns(self) -> Iterator[Concern]:
+        """The clients whose keys are lost."""
+        known = self._genesis.membership()
+        if not self._genesis.published or known is None or not known.is_current:
+            return
+        with suppress(StoreError):  # reported by the step that needs them
+            if lost := self._lost():
+                asked = (f"{rotation_annotation(n)}={_replacement(k)}" for n, k in lost.items())
+                yield Concern(
+                    EventReason.SECRET_MISSING,
+                    "Client key lost",
+                    f"the operator has no key for the client {listed([*lost])}: restore it from a "
+                    "copy. For a new key, which cuts off those who use the old one, set the "
+                    f"annotation {' '.join(asked)}",
+                )
 
     async def order(self, *, settled: bool) -> None:
         """Order an epoch that matches the resource. `settled` means that rights are already set.
@@ -199,8 +236,8 @@ class Clients:
             pem = self._platform.authority()
         except (ActionError, KeyFileError) as error:
             raise BadCluster(str(error)) from None
-        if key is None:
-            raise BadCluster(f"the client {name} has no key yet")
+        if key is None or name in self._lost():
+            raise BadCluster(f"there is no key for the client {name}")
         try:
             text = None if pem is None else pem.decode("ascii")
             authority = None if text is None else ssl.create_default_context(cadata=text)
@@ -212,8 +249,10 @@ class Clients:
         )
 
     def _keys(self) -> dict[str, bytes]:
-        keys = self._platform.client_keys()
-        return {name: key.signer.public_key for name, key in keys.items()}
+        """The public keys that the clients are to have. A lost key stays in force."""
+        keys = {name: key.signer.public_key for name, key in self._platform.client_keys().items()}
+        keys |= self._lost()
+        return {n: keys[n] for n in self._platform.state.cluster.spec.clients if n in keys}
 
     @property
     def _chain(self) -> RecordChain:

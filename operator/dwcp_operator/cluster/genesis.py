@@ -60,12 +60,17 @@ class Genesis:
         if stored is None:
             self.signed, self.chain, self.published = None, None, False
             return
-        self.published = stored.published is not None
-        signed = self._checked(stored.record, stored.place)
+        signed, status = self._checked(stored.record, stored.place), self._platform.state.status
         if self.signed is None or self.signed.record.hash() != signed.record.hash():
-            self.signed, self.chain = signed, _chain(signed, stored.epochs)
+            self.signed, self.chain, self.published = signed, _chain(signed, stored.epochs), False
+        # The clients' copy can be deleted. If the cluster then counted as new, all members would be
+        # restarted at once for an update. The status names the admin key from the publication on.
+        is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
+        was_published = is_ours and status is not None and status.admin_key is not None
+        self.published = self.published or was_published or stored.published is not None
         if stored.published is not None and not is_complete(self.signed):
-            self.collect(self._checked(stored.published, stored.place))
+            with suppress(StoreError):  # the members have the signatures too, and it is overwritten
+                self.collect(self._checked(stored.published, stored.place))
 
     def held(self) -> GenesisHeld | None:
         """The state of the genesis, for the planner."""
@@ -198,7 +203,10 @@ class Genesis:
         """
         assert self.signed is not None, "signatures come after the record"
         assert self.chain is not None, "stored with the genesis"
-        assert is_complete(self.signed), "every member signs before the genesis is published"
+        if not is_complete(self.signed):
+            raise StoreError(
+                "the clients' copy of the genesis is lost: it is written again when a member runs"
+            )
         files = {GENESIS_FILE: msgspec.msgpack.encode(self.signed)}
         if self.chain.certified:
             files[EPOCHS_FILE] = records_file(self.chain.shortest())

@@ -14,7 +14,7 @@ _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """The operator's metrics. Only deadlines have names of resources as labels."""
+    """The operator's metrics. Only figures for alerts have names of resources as labels."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry()
@@ -57,6 +57,19 @@ class OperatorMetrics:
             "DWCPBackups that the operator manages",
             registry=self._registry,
         )
+        self._add_figures_for_alerts()
+        self.leads = Gauge(
+            "dwcp_operator_leader",
+            "1 while this process holds the lease and acts",
+            registry=self._registry,
+        )
+        self.age = Gauge(
+            "dwcp_operator_last_reconcile_age_seconds",
+            "Time since a round ended",
+            registry=self._registry,
+        )
+
+    def _add_figures_for_alerts(self) -> None:
         self.backup_deadline = Gauge(
             "dwcp_operator_backup_deadline_timestamp_seconds",
             "When the last good backup of a scheduled DWCPBackup becomes too old",
@@ -75,14 +88,10 @@ class OperatorMetrics:
                 ("renew_by", "When the renewal of such a certificate is overdue"),
             )
         )
-        self.leads = Gauge(
-            "dwcp_operator_leader",
-            "1 while this process holds the lease and acts",
-            registry=self._registry,
-        )
-        self.age = Gauge(
-            "dwcp_operator_last_reconcile_age_seconds",
-            "Time since a round ended",
+        self.votes_needed = Gauge(
+            "dwcp_operator_votes_needed",
+            "A cluster's quorum, or 0 while it is being started or hibernates",
+            ["cluster_namespace", "cluster_name"],
             registry=self._registry,
         )
 

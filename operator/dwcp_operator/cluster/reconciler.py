@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -45,13 +45,18 @@ from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
-from dwcp_operator.status.transitions import transitions
+from dwcp_operator.status.grouping import grouped
+from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.transitions import Transition, transitions
 from dwcp_operator.status.upgrade import upgrade_status
+from dwcp_operator.status.warning_events import Warnings, votes_needed
 from dwcp_runtime.expiry import Validity
 
 RESYNC_S: Final = 10.0
-RESYNC_SETTLED_S: Final = 60.0
-"""The resync interval of an idle cluster. It catches lost events, and changes of Secrets."""
+RESYNC_SETTLED_S: Final = 120.0
+"""The resync interval of an idle cluster. It catches lost events."""
+KEYS_S: Final = 40.0
+"""How often an idle cluster's Secrets are checked, which may not be watched."""
 IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
 PROGRESS_S: Final = 10.0
@@ -61,9 +66,13 @@ CHECK_S: Final = 30.0
 CONFIRM_S: Final = 0.1
 LAST_SEEN_S: Final = 60.0
 """How often the status is written just to show that members still answer."""
-LONG_WAITS: Final = frozenset({WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH})
+LONG_WAITS: Final = frozenset(
+    {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS}
+)
 TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
+STARTING_S: Final = 10.0
+"""A member that is starting may give odd answers for this long."""
 USED_NAMES_MAX: Final = 64
 
 _log = logging.getLogger(__name__)
@@ -95,14 +104,17 @@ class Reconciler:
             lambda: platform.state.cluster.spec.clients, self._executor.clients.connect, check_s
         )
         self._certificates: dict[tuple[str, ...], Validity] = {}
-        self._read_at = 0.0
+        self._labels: tuple[str, str] | None = None
+        self._read_at = self._keys_checked_at = 0.0
         self._stale = True
         self._written_at = time.monotonic()
         self._failed_rounds = 0
         self._quorum_loss = QuorumLossFilter()
         self._unconfirmed = False
         self._settled = False
-        self._troubles: dict[str, int] = {}
+        self._troubles: dict[str, tuple[int, float]] = {}
+        self._readiness = Readiness()
+        self._warnings = Warnings()
         self._reported = ""
         self._quorum_since: float | None = None
         self._failure_clock = FailureClock()
@@ -114,6 +126,9 @@ class Reconciler:
     async def close(self) -> None:
         """Cancel background work, and remove the cluster's metrics."""
         self._export_certificates(exists=False)
+        if self._labels is not None:
+            self._metrics.votes_needed.remove(*self._labels)
+            self._labels = None
         await self._disconnect()
 
     async def _disconnect(self) -> None:
@@ -130,6 +145,9 @@ class Reconciler:
         resync_s = RESYNC_SETTLED_S if self._settled else RESYNC_S
         full = self._stale or began - self._read_at >= resync_s
         try:
+            if not full and began - max(self._read_at, self._keys_checked_at) >= KEYS_S:
+                full = await self._platform.have_keys_changed()
+                self._keys_checked_at = began
             return await self._round(full=full)
         except UndecidedError:
             return RESYNC_S  # the platform has told the user
@@ -143,6 +161,7 @@ class Reconciler:
 
     async def _report_unusable(self, reason: EventReason, error: Exception) -> float:
         """Report that the keys, the genesis or the resource are unusable. No action is taken."""
+        self._settled = False
         self._metrics.errors.labels(type(error).__name__).inc()
         await self._platform.report_unusable(reason, str(error))
         return RESYNC_S
@@ -160,7 +179,6 @@ class Reconciler:
         # since, such as a pause.
         if acts and not full:
             return await self._round(full=True)
-        self._settled = not seen.steps
         self._check_requests(seen)
         paused = seen.desired.paused
         if full and not paused:
@@ -175,12 +193,20 @@ class Reconciler:
         ready = self._genesis.published and has_quorum(before)
         if documents is not None and ready and not paused:
             self._agreed.want(documents.settings())
-        trouble = self._lasting_trouble()
+        seen = self._with_waits(seen)
+        self._settled = not seen.steps and not any(self._platform.concerns(seen))
+        trouble = self._lasting_trouble(seen)
         if trouble and trouble != self._reported:
             await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
         self._reported = trouble
         await self._write(seen, target, trouble)
+        if (stored := self._platform.state.status) is not None:
+            self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+            self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored))
         return self._delay_s(seen.steps)
+
+    def _with_waits(self, seen: Situation) -> Situation:
+        return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))
 
     async def _read(self) -> bool:
         """Read everything; False if the resource is gone. If it fails, the next round retries."""
@@ -255,7 +281,7 @@ class Reconciler:
             if seen.begun and len(seen.good) >= quorum(seen.n):
                 await self._check.run(self._platform.state.cluster.spec.request_timeout_ms)
             observed = replace(seen.observed, request=self._check.result)
-            return self._status(replace(seen, observed=observed), target)
+            return self._status(self._with_waits(replace(seen, observed=observed)), target)
         finally:
             await self._disconnect()
 
@@ -281,7 +307,7 @@ class Reconciler:
 
     async def _write(self, seen: Situation, target: Rollout, trouble: str) -> None:
         """Write the status if it has changed, and report the changes as events."""
-        before, after = self._platform.state.status, self._status(seen, target)
+        before, after = self._platform.state.status, self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after)
@@ -293,8 +319,6 @@ class Reconciler:
         if votes and self._quorum_since is None:
             self._stale = True  # clients and their rights can be brought up to date from now on
         self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None
-        if trouble:
-            after = _with_trouble(before, after, trouble)
         if after.summary == "Healthy" and (trouble or self._failed_rounds > 1):
             # A single failure is usually a conflict with another writer.
             after = after.model_copy(
@@ -304,15 +328,20 @@ class Reconciler:
             same = _progress(before) == _progress(after)
             pause_s = self._progress_s * (LAST_SEEN_S / PROGRESS_S if same else 1)
             if time.monotonic() - self._written_at < pause_s:
+                await self._report(self._warnings.due(before, time.monotonic()))
                 return
         if not await self._platform.write_status(after):
             self._stale = True  # the resource has changed: read it first
             return
         self._written_at = time.monotonic()
-        for transition in transitions(before, after):
-            await self._platform.report(transition.reason, transition.note, kind=transition.kind)
+        await self._report(transitions(before, after))
+        await self._report(self._warnings.due(after, time.monotonic()))
 
-    def _status(self, seen: Situation, target: Rollout) -> ClusterStatus:
+    async def _report(self, events: Iterable[Transition]) -> None:
+        for event in events:
+            await self._platform.report(event.reason, event.note, kind=event.kind)
+
+    def _status(self, seen: Situation, target: Rollout, trouble: str = "") -> ClusterStatus:
         state, now = self._platform.state, utc_now()
         before, generation = state.status, state.cluster.metadata.generation
         if seen.desired.paused:
@@ -334,11 +363,19 @@ class Reconciler:
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys})
         expiring = certificate_concerns(certificates, time.time())
-        for concern in (*self._admin_key.concerns(admin_key), *expiring, *state.concerns):
+        lost = (*self._platform.concerns(seen), *self._executor.clients.concerns())
+        for concern in (*self._admin_key.concerns(admin_key), *lost, *expiring, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
             if status.summary == "Healthy":
                 status = status.model_copy(update={"summary": concern.summary})
-        return status
+        return self._readiness.added(
+            before,
+            _with_trouble(before, status, trouble) if trouble else status,
+            now=now,
+            monotonic_s=time.monotonic(),
+            deadline_s=seen.desired.rolling.deadline_ms / 1000,
+            failure=grouped(seen.desired.cluster, self._executor.failures.values()),
+        )
 
     def _membership(self, before: ClusterStatus | None, seen: Situation) -> MembershipStatus | None:
         """The membership section of the status."""
@@ -356,13 +393,22 @@ class Reconciler:
             keys=rotation(self._platform.state.cluster.rotation, remembered, known.epoch),
         )
 
-    def _lasting_trouble(self) -> str:
+    def _lasting_trouble(self, seen: Situation) -> str:
         """Problems that have lasted several rounds: failed steps, and unverifiable members."""
-        texts = [*self._executor.failures.values(), *self._observer.problems.values()]
-        texts += [self._agreed.problem] if self._agreed.problem else []
-        self._troubles = {text: self._troubles.get(text, 0) + 1 for text in texts}
-        lasting = (t for t, rounds in self._troubles.items() if rounds >= TROUBLE_ROUNDS_SHOWN)
-        return "; ".join(lasting)
+        now_s = time.monotonic()
+        ages_s = dict.fromkeys(self._executor.failures.values(), 0.0)
+        for name, text in self._observer.problems.items():
+            member = seen.observed.member(name)
+            ages_s[text] = STARTING_S if member.running and not member.serving else 0.0
+        ages_s |= {self._agreed.problem: 0.0} if self._agreed.problem else {}
+        known = {text: self._troubles.get(text, (0, now_s)) for text in ages_s}
+        self._troubles = {text: (rounds + 1, since_s) for text, (rounds, since_s) in known.items()}
+        lasting = (
+            text
+            for text, (rounds, since_s) in self._troubles.items()
+            if rounds >= TROUBLE_ROUNDS_SHOWN and now_s - since_s >= ages_s[text]
+        )
+        return grouped(seen.desired.cluster, lasting)
 
 
 def newest_names(names: Collection[str]) -> tuple[str, ...]:
@@ -419,7 +465,7 @@ def _with_trouble(
     before: ClusterStatus | None,
     after: ClusterStatus,
     trouble: str,
-    reason: EventReason = EventReason.ACTION_FAILED,
+    reason: str = EventReason.ACTION_FAILED,
 ) -> ClusterStatus:
     """Add these problems to the condition Degraded."""
     old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
@@ -431,7 +477,7 @@ def _with_trouble(
     return after.model_copy(update={"conditions": shown})
 
 
-def _troubled(condition: Condition, trouble: str, reason: EventReason, since: str) -> Condition:
+def _troubled(condition: Condition, trouble: str, reason: str, since: str) -> Condition:
     if condition.status == "True":
         message = f"{condition.message}; {trouble}"
         return condition.model_copy(update={"message": message[:4096]})

@@ -68,10 +68,12 @@ class RequestCheck:
         """Check now, and set `result`. It fails if no client's request gets through."""
         timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * request_timeout_ms)
         failures: list[Exception] = []
+        was_sent = False
         # The users of one client's key, who may hold all its sessions, do not speak for the others.
         for name in self._names():
             try:
-                async with self._connect(name) as client:
+                connection, was_sent = self._connect(name), True
+                async with connection as client:
                     await self._ask(client, timeout_ms, attempts)
                     return
             except (errors.DWCPError, OSError) as error:
@@ -80,7 +82,7 @@ class RequestCheck:
         if self.result == RequestResult() and is_recent and any(map(_is_about_key, failures)):
             await asyncio.sleep(RETRY_S_MIN)
         else:
-            self._note(RequestResult(problem=str(failures[0])))
+            self._note(RequestResult(problem=str(failures[0]), was_sent=was_sent))
 
     async def _ask(self, client: Client, timeout_ms: int, attempts: int) -> None:
         for _ in range(attempts):

@@ -107,7 +107,7 @@ def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
 def _unless_stale(
     conditions: list[dict[str, Any]], members: list[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """The conditions. Available is unknown if the operator has stopped updating them."""
+    """The conditions. Available and Ready are unknown if the operator has stopped updating them."""
     last = max((m["lastSeen"] for m in members if m.get("lastSeen")), default=None)
     if (
         last is None
@@ -116,7 +116,7 @@ def _unless_stale(
         return conditions
     message = f"the operator has not updated the status since {last}: check it, and your clock"
     stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
-    return [c | stale if c["type"] == "Available" else c for c in conditions]
+    return [c | stale if c["type"] in ("Available", "Ready") else c for c in conditions]
 
 
 def _kubernetes_configuration() -> Any:

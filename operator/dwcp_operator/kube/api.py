@@ -186,11 +186,18 @@ class KubeApi:
             raise
 
     async def list(
-        self, kind: Kind, namespace: str | None, labels: Mapping[str, str] | None = None
+        self,
+        kind: Kind,
+        namespace: str | None,
+        labels: Mapping[str, str] | None = None,
+        fields: Mapping[str, str] | None = None,
     ) -> list[Object]:
-        """List all objects with these labels, bypassing the API server's cache."""
-        selector = ",".join(f"{k}={v}" for k, v in labels.items()) if labels else None
-        listing = await self._request("get", kind.path(namespace), label_selector=selector)
+        """List all objects with these labels and fields, bypassing the API server's cache."""
+        selectors = {
+            name: ",".join(f"{k}={v}" for k, v in wanted.items()) if wanted else None
+            for name, wanted in (("label_selector", labels), ("field_selector", fields))
+        }
+        listing = await self._request("get", kind.path(namespace), **selectors)
         # Items of a list do not name their kind.
         named = {"apiVersion": kind.api_version, "kind": kind.kind}
         return [{**named, **item} for item in listing["items"]]
@@ -371,6 +378,7 @@ def proxy_for(url: str) -> str | None:
 _QUERY: Final = {
     "dry_run": "dryRun",
     "field_manager": "fieldManager",
+    "field_selector": "fieldSelector",
     "force_conflicts": "force",
     "label_selector": "labelSelector",
 }

@@ -20,6 +20,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
+from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.credentials import admin_of
 from dwcp_operator.kube.member_state import container_status, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
@@ -28,8 +29,10 @@ from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.snapshot import subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
+from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.resource.backups import (
     BackupCondition,
+    BackupSpec,
     BackupStatus,
     BackupTaken,
     DWCPBackup,
@@ -38,6 +41,9 @@ from dwcp_operator.resource.backups import (
 POLL_S: Final = 1.0
 IDLE_S: Final = 30.0
 PERMIT_MS: Final = 900_000
+FAILURES_STALLED: Final = 3
+_TYPES: Final = ("Complete", "Ready", "Stalled")
+_NEED_HELP: Final = ("Unreadable", "SecretMissing")
 
 
 class BackupReconciler:
@@ -120,7 +126,13 @@ class BackupReconciler:
         ended = container_status(pod, build.CONTAINER).get("state", {}).get("terminated", {})
         late = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and late is None:
+            if (cause := await cause_of(self._writer.api, pod)) is not None:
+                await self._write_status(raw, before, "False", cause.reason, cause.text)
+            elif not before.conditions or before.conditions[0].reason in {*CauseReason}:
+                await self._write_status(raw, before, "Unknown", "Running", "a backup is running")
             return
+        if ended.get("reason") == "OOMKilled":
+            late = "its Pod ran out of memory: raise the memory limit"
         outcome = _outcome(ended) if late is None else {"error": late}
         if ended.get("exitCode") == 0 and (taken := _taken(outcome)) is not None:
             after = before.model_copy(
@@ -146,19 +158,31 @@ class BackupReconciler:
         before = _status_of(raw)
         spec = wanted.spec
         due_ms = due_in_ms(spec.every_ms, before.taken, before.failures, _since_ms(before))
-        if spec.suspend or due_ms is None:
-            if before.observed_generation != wanted.metadata.generation:
-                old = before.conditions[0] if before.conditions else None
-                now = (old.status, old.reason, old.message) if old else ("Unknown", "Waiting", "")
-                await self._write_status(raw, before, *now)
-            return IDLE_S
-        if due_ms > 0:
-            return min(due_ms / 1000, IDLE_S)
+        if spec.suspend or due_ms is None or due_ms > 0:
+            old = before.conditions[0] if before.conditions else None
+            now = (old.status, old.reason, old.message) if old else ("Unknown", "Waiting", "")
+            is_over = spec.suspend or due_ms is None
+            lost = None if is_over else await self._lost_secret(spec)
+            await self._write_status(raw, before, *now, lost=lost)
+            return IDLE_S if is_over or due_ms is None else min(due_ms / 1000, IDLE_S)
         problem = await self._start(raw, wanted)
         if problem is not None:
             await self._write_status(raw, before, "False", "Waiting", problem)
             return IDLE_S / 6
         return POLL_S
+
+    async def _lost_secret(self, spec: BackupSpec) -> str | None:
+        """What the next attempt would lack in the user's Secrets."""
+        needed = [(spec.key_secret_name, "backup.key")]
+        if spec.s3 is not None:
+            needed += [
+                (spec.s3.secret_name, f"AWS_{k}") for k in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY")
+            ]
+        for name, key in needed:
+            secret = name and await self._writer.api.get(SECRET, self._namespace, name)
+            if name and not (secret and (secret.get("data") or {}).get(key)):
+                return f"the Secret {name} is missing, or has no {key}: restore it"
+        return None
 
     async def _start(self, raw: Object, wanted: DWCPBackup) -> str | None:
         """Create an attempt's permit and Pod. Returns the reason if that is not possible."""
@@ -173,8 +197,10 @@ class BackupReconciler:
         admin = await self._writer.api.get(SECRET, self._namespace, subject.admin_secret)
         genesis = (cluster.get("status") or {}).get("genesisHash")
         published = await self._writer.api.get(SECRET, self._namespace, client)
-        if admin is None or published is None or genesis is None:
+        if published is None or genesis is None:
             return f"DWCPCluster {wanted.spec.cluster} has not begun yet"
+        if admin is None:
+            return f"the Secret {subject.admin_secret} with the admin's key is missing: restore it"
         stamp = int(time.time())
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
@@ -196,26 +222,36 @@ class BackupReconciler:
         return None
 
     async def _write_status(
-        self, raw: Object, status: BackupStatus, state: str, reason: str, message: str
+        self,
+        raw: Object,
+        status: BackupStatus,
+        state: str,
+        reason: str,
+        message: str,
+        *,
+        lost: str | None = None,
     ) -> None:
-        """Write the status if it has changed."""
-        old = status.conditions[0] if status.conditions else None
-        since = old.last_transition_time if old and old.status == state else utc_now()
-        condition = BackupCondition.model_validate(
-            {
-                "type": "Complete",
-                "status": state,
-                "reason": reason,
-                "message": message[:4096],
-                "observed_generation": raw["metadata"].get("generation", 0),
-                "last_transition_time": since,
-            }
+        """Write the status if it has changed. The arguments are those of the condition Complete."""
+        old, generation = (
+            {str(c.type): c for c in status.conditions},
+            raw["metadata"].get("generation", 0),
+        )
+        complete = (state, str(reason), message[:4096])
+        ready = ("True" if state == "True" else "False", *complete[1:])
+        if raw["spec"].get("suspend") and reason != "Unreadable":  # like a suspended CronJob
+            ready = ("True", "Suspended", "spec.suspend is true: no backup is taken")
+        elif lost is not None:
+            ready = ("False", "SecretMissing", lost)
+        needs_help = status.failures >= FAILURES_STALLED or ready[1] in _NEED_HELP
+        stalled = ("False", "NotStalled", "nothing needs your help")
+        if ready[0] == "False" and needs_help:
+            stalled = ("True", *ready[1:])
+        conditions = tuple(
+            _condition(kind, verdict, generation, old.get(kind))
+            for kind, verdict in zip(_TYPES, (complete, ready, stalled), strict=True)
         )
         after = status.model_copy(
-            update={
-                "conditions": (condition,),
-                "observed_generation": raw["metadata"].get("generation", 0),
-            }
+            update={"conditions": conditions, "observed_generation": generation}
         )
         if after.manifest() == (raw.get("status") or {}):
             return
@@ -227,6 +263,15 @@ class BackupReconciler:
             return
         raw.clear()
         raw.update(written)
+
+
+def _condition(
+    kind: str, verdict: tuple[str, ...], generation: int, old: BackupCondition | None
+) -> BackupCondition:
+    since = old.last_transition_time if old and old.status == verdict[0] else utc_now()
+    fields = dict(zip(("status", "reason", "message"), verdict, strict=True))
+    times = {"observed_generation": generation, "last_transition_time": since}
+    return BackupCondition.model_validate({"type": kind, **fields, **times})
 
 
 def _status_of(raw: Object) -> BackupStatus:

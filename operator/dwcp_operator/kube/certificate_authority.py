@@ -125,9 +125,9 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
     try:
         certificate = x509.load_pem_x509_certificate(data[CERTIFICATE])
         key = serialization.load_pem_private_key(data[PRIVATE_KEY], password=None)
-    except (KeyError, ValueError):
+        issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
+    except (KeyError, ValueError, TypeError, x509.ExtensionNotFound):
         return True
-    issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
     known = x509.SubjectKeyIdentifier.from_public_key(ca.key.public_key()).digest
     return (
         key.public_key() != certificate.public_key()

@@ -7,7 +7,7 @@ from dwcp_operator.cluster_state import AdminKeys, ClientKey
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
@@ -30,32 +30,57 @@ def admin_secret(snapshot: Snapshot) -> Object:
     name = snapshot.subject.admin_secret
     secret = snapshot.find(SECRET, name)
     if secret is None:
-        raise StoreError(f"the Secret {name} with the admin's key is missing: restore it")
+        problem = "is missing: restore it"
+        if (SECRET.kind, name) in snapshot.taken:
+            subject = snapshot.subject
+            labels = f"{CLUSTER_LABEL}={subject.name} {CLUSTER_ID_LABEL}={subject.cluster_id}"
+            problem = f"is not marked as this cluster's: give it the labels {labels}, and no owner"
+        raise StoreError(f"the Secret {name} with the admin's key {problem}")
     return secret
 
 
 def client_keys(snapshot: Snapshot) -> dict[str, ClientKey]:
-    """The keys of the resource's clients, if they exist yet. Raises StoreError.
+    """The keys of the resource's clients, except for those that are missing or damaged."""
+    initial = snapshot.find(SECRET, snapshot.subject.client_keys_secret)
+    keys = {
+        name: own_key(snapshot, name) or _client_key(initial, f"{name}.key", name)
+        for name in snapshot.subject.cluster.spec.clients
+    }
+    return {name: key for name, key in keys.items() if key is not None}
 
-    The annotations that asked for a key are on the Secret that holds it.
-    """
+
+def own_key(snapshot: Snapshot, client: str) -> ClientKey | None:
+    """The key of a client that was added or rotated after the genesis."""
+    secret = snapshot.find(SECRET, snapshot.subject.client_key_secret(client))
+    return _client_key(secret, secrets.CLIENT_KEY, client)
+
+
+def has_initial_keys(snapshot: Snapshot) -> bool:
+    """Whether the Secret with the first clients' keys exists, and holds nothing but valid keys."""
+    secret = snapshot.find(SECRET, snapshot.subject.client_keys_secret)
+    files = () if secret is None else secrets.data_of(secret)
+    return bool(files) and all(_client_key(secret, file, "") for file in files)
+
+
+def mounted_keys(snapshot: Snapshot) -> dict[str, ClientKey]:
+    """The copies of the keys in the Secrets that clients mount."""
     subject = snapshot.subject
-    initial_keys = snapshot.find(SECRET, subject.client_keys_secret)
-    if initial_keys is None:
-        raise StoreError(
-            f"the Secret {subject.client_keys_secret} with the clients' keys is missing: restore it"
-        )
-    first = secrets.data_of(initial_keys)
-    keys: dict[str, ClientKey] = {}
-    for name in subject.cluster.spec.clients:
-        own = snapshot.find(SECRET, subject.client_key_secret(name))
-        if own is None and f"{name}.key" not in first:
-            continue
-        holder = initial_keys if own is None else own
-        text = first[f"{name}.key"] if own is None else secrets.data_of(own).get(secrets.CLIENT_KEY)
-        asked = rotations(holder["metadata"].get("annotations") or {}, name)
-        keys[name] = ClientKey(_key(text, holder["metadata"]["name"]), asked)
-    return keys
+    held = {
+        c: snapshot.find(SECRET, subject.client_secret(c)) for c in subject.cluster.spec.clients
+    }
+    keys = {name: _client_key(secret, secrets.CLIENT_KEY, name) for name, secret in held.items()}
+    return {name: key for name, key in keys.items() if key is not None}
+
+
+def _client_key(secret: Object | None, file: str, client: str) -> ClientKey | None:
+    """The annotations that asked for a key are on the Secret that holds it."""
+    if secret is None:
+        return None
+    try:
+        signer = _key(secrets.data_of(secret).get(file), secret["metadata"]["name"])
+    except StoreError:
+        return None
+    return ClientKey(signer, rotations(secret["metadata"].get("annotations") or {}, client))
 
 
 def given_secret(
@@ -70,7 +95,7 @@ def given_secret(
     if lacking:
         raise StoreError(
             f"the Secret {name}, which {field} names, has no {' and no '.join(lacking)}: "
-            "it must have the keys that cert-manager writes"
+            f"it must have {', '.join(keys)}"
         )
     return data
 

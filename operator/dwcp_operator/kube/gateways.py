@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
 
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret
 from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.lost_secrets import TLS_KEYS, is_being_issued
 from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.objects.names import Subject
+from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
 from dwcp_operator.resource.gateway_service import NAMES_MAX
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
-
-NEEDED: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
 class Part(StrEnum):
@@ -105,6 +105,37 @@ class Gateways:
         self._settings = settings
         self._now = now
         self._ca: Authority | None = None
+        self._applied: Object = {}
+        self._waiting_since_s: float | None = None
+
+    def is_waiting(self, snapshot: Snapshot) -> bool:
+        """True until the gateways that the resource asks for are ready, and no others are left."""
+        if snapshot.subject.cluster.spec.gateway is None:
+            return False
+        deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
+        if deployment is None:
+            return True
+        status, metadata = deployment.get("status", {}), deployment["metadata"]
+        # The snapshot is older than a change that this round has applied.
+        applied = self._applied if self._applied.get("uid") == metadata["uid"] else metadata
+        generation = max(one.get("generation", 0) for one in (metadata, applied))
+        counts = {status.get(k, 0) for k in ("replicas", "updatedReplicas", "readyReplicas")}
+        is_current = status.get("observedGeneration", 0) >= generation
+        return not is_current or counts != {deployment["spec"]["replicas"]}
+
+    def concerns(self, snapshot: Snapshot, deadline_s: float) -> Iterator[Concern]:
+        """Why gateways do not run, or that they have not been ready for `deadline_s`."""
+        if not self.is_waiting(snapshot):
+            self._waiting_since_s = None
+            return
+        self._waiting_since_s = self._waiting_since_s or time.monotonic()
+        name = snapshot.subject.gateway_name
+        causes = [cause for pod, cause in snapshot.causes.items() if pod.startswith(f"{name}-")]
+        for cause in dict.fromkeys(causes):
+            yield Concern(cause.reason, f"Gateways: {cause.reason}", f"{name}: {cause.text}")
+        if not causes and time.monotonic() - self._waiting_since_s >= deadline_s:
+            message = f"not all gateways are ready: see `kubectl logs deployment/{name}`"
+            yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)
 
     def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[None]]:
         """The pending actions. Each may raise ActionError.
@@ -135,7 +166,9 @@ class Gateways:
             case Part.DEPLOYMENT:
                 await self._deployment(snapshot, asked)
             case Part.BUDGET:
-                await self._writer.ensure(snapshot, build.disruption_budget(subject))
+                await self._writer.ensure(
+                    snapshot, build.disruption_budget(subject, asked.replicas)
+                )
 
     async def _remove(self, snapshot: Snapshot, part: Part) -> None:
         for kind, name in places(snapshot.subject, part):
@@ -161,11 +194,13 @@ class Gateways:
     async def _deployment(self, snapshot: Snapshot, asked: Gateway) -> None:
         subject, name = snapshot.subject, asked.tls.secret_name
         if name is not None:
-            given_secret(snapshot, name, "spec.gateway.tls", NEEDED)
+            if name not in snapshot.given and is_being_issued(snapshot, subject.gateway_name):
+                return
+            given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
         annotations = _rotation_annotations(snapshot, build.clients(subject, asked))
         body = build.deployment(subject, asked, self._settings, annotations)
-        await self._writer.ensure(snapshot, body)
+        self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
             note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(subject, EventReason.GATEWAY_MADE, note)
@@ -181,6 +216,14 @@ class Gateways:
         if new is not old:
             name = subject.gateway_secret("ca")
             await self._writer.ensure(snapshot, secrets.authority(subject, name, new.data()))
+            if old is None and snapshot.find(DEPLOYMENT, subject.gateway_name) is not None:
+                note = (
+                    f"the gateways have a new authority, because the Secret {name} was missing: "
+                    f"give their clients the new files in {subject.gateway_secret('client')}"
+                )
+                is_lost = snapshot.find(SECRET, subject.gateway_secret("tls")) is not None
+                kind: EventKind = "Warning" if is_lost else "Normal"
+                await self._events.post(subject, EventReason.AUTHORITY_REPLACED, note, kind=kind)
         self._ca = new  # only a stored authority may sign certificates
 
     async def _certificates(self, snapshot: Snapshot, asked: Gateway) -> None:

@@ -100,9 +100,15 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
         attempts=1 if must_wait else 0,
         zone=_zone(snapshot, name, pod),
         node=(pod or {}).get("spec", {}).get("nodeName"),
+        cause=snapshot.causes.get(name),
+        evicted=is_terminating(pod) and _is_evicted(pod or {}),
         **_of_pod(pod, age_ms, running=running),
         **_of_claim(claim, pod, age_ms),
     )
+
+
+def _is_evicted(pod: Mapping[str, Any]) -> bool:
+    return (_condition(pod, "DisruptionTarget") or {}).get("reason") == "EvictionByEvictionAPI"
 
 
 class _OfPod(TypedDict):

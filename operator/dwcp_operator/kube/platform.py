@@ -5,11 +5,13 @@ from __future__ import annotations
 import secrets as random
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
 import aiohttp
 import msgspec
+from pydantic import ValidationError
 
 from dwcp._client.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
 from dwcp._net.http_body import read_body
@@ -29,7 +31,7 @@ from dwcp_operator.cluster_state import (
     StoredGenesis,
 )
 from dwcp_operator.errors import ActionError, StoreError, UndecidedError
-from dwcp_operator.kube import credentials, recovery, takeover
+from dwcp_operator.kube import credentials, lost_secrets, recovery, takeover
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -41,6 +43,7 @@ from dwcp_operator.kube.api import (
     ApiError,
     KubeApi,
 )
+from dwcp_operator.kube.causes import is_being_provisioned, read_causes
 from dwcp_operator.kube.events import Events, restart_reason
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import (
@@ -51,7 +54,14 @@ from dwcp_operator.kube.member_state import (
     member_state,
     termination_message,
 )
-from dwcp_operator.kube.objects import backup, disruption, genesis, network, secrets, storage
+from dwcp_operator.kube.objects import (
+    backup,
+    disruption,
+    genesis,
+    network,
+    secrets,
+    storage,
+)
 from dwcp_operator.kube.objects.names import CLIENT_PORT, ORIGIN_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
@@ -61,11 +71,14 @@ from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.rules import size_bytes
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.readiness import unusable
 from dwcp_runtime.addresses import join_address
 
 ORIGIN_BYTES_MAX: Final = 4096
@@ -120,6 +133,7 @@ class KubePlatform:
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
         self._reported = ""
+        self._new_claims: set[str] = set()
 
     @property
     def _current(self) -> Snapshot:
@@ -166,8 +180,16 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
-        self._remember(snapshot)
+        gateways = self._gateways.is_waiting(snapshot)
+        causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
+        self._remember(replace(snapshot, causes=causes))
+        self._new_claims.clear()
         return True
+
+    async def have_keys_changed(self) -> bool:
+        """Ask for each Secret by name. Raises ApiError."""
+        changed = await lost_secrets.have_changed(self._writer.api, self._current)
+        return changed or await self._pull_secret.is_outdated(self._subject)
 
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write the status back; False when the resource has changed or is gone."""
@@ -197,25 +219,17 @@ class KubePlatform:
         await self._show(raw, problem, reason)
 
     async def _show(self, raw: Object, trouble: str, reason: EventReason) -> None:
-        """Report the problem in Degraded. Available is unknown, since nobody asks the members."""
-        status = dict(raw.get("status") or {})
-        conditions = [c for c in status.get("conditions", []) if c["type"] != "Degraded"]
-        old = [c for c in status.get("conditions", []) if c["type"] == "Degraded"]
-        same = [c for c in old if (c["status"], c["message"]) == ("True", trouble[:4096])]
-        if same:
+        """Show the problem in the conditions."""
+        status, generation = raw.get("status") or {}, raw["metadata"].get("generation", 0)
+        previous: tuple[Condition, ...] = ()
+        with suppress(ValidationError):
+            previous = tuple(map(Condition.model_validate, status.get("conditions", ())))
+        shown = unusable(previous, reason, trouble, generation, utc_now())
+        if shown == previous:
             return
-        degraded = Condition(
-            type="Degraded",
-            status="True",
-            reason=str(reason),
-            message=trouble[:4096],
-            observed_generation=raw["metadata"].get("generation", 0),
-            last_transition_time=utc_now(),
-        )
-        shown = degraded.model_dump(mode="json", by_alias=True)
-        unknown = shown | {"type": "Available", "status": "Unknown"}
-        conditions = [unknown if c["type"] == "Available" else c for c in conditions]
-        body = {**raw, "status": {**status, "conditions": [*conditions, shown]}}
+        conditions = [one.model_dump(mode="json", by_alias=True) for one in shown]
+        update = {"conditions": conditions, "observedGeneration": generation, "summary": "Stalled"}
+        body = {**raw, "status": {**status, **update}}
         try:
             await self._writer.replace_status(body)
         except ApiError as refused:
@@ -257,7 +271,33 @@ class KubePlatform:
         yield from takeover.stamps(self._writer, snapshot)
         if seen.begun:
             yield from self._used_tokens()
+        for member, member_pod in lost_secrets.lost_tokens(snapshot):
+            yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
         yield "restarts", self._report_restarts()
+
+    def concerns(self, seen: Situation) -> Iterator[Concern]:
+        """Lost Secrets, and why gateways or the restore server do not run."""
+        snapshot, name = self._current, self._subject.restore_name
+        yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
+        if (cause := snapshot.causes.get(name)) is not None:
+            yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
+        if seen.begun and not seen.desired.paused:
+            yield from self._gateways.concerns(snapshot, seen.desired.rolling.deadline_ms / 1000)
+
+    def waits(self, seen: Situation) -> Iterator[WaitFor]:
+        """The gateways, until they are ready."""
+        if seen.begun and self._gateways.is_waiting(self._current):
+            yield WaitFor(WaitReason.GATEWAYS, ())
+
+    async def _renew_token(self, member: str, member_pod: Object, *, begun: bool) -> None:
+        """A Pod cannot start without its token, and reads it only when it starts."""
+        name = self._subject.token_secret(member)
+        await self._delete_secret(name)
+        if begun and member in self._subject.members:
+            await self._create_token(member)  # its value no longer matters
+            await self.report(EventReason.SECRET_RESTORED, f"created the Secret {name} again")
+        else:
+            await self._writer.delete(member_pod)  # its successor gets a new token
 
     def _used_tokens(self) -> Iterator[tuple[str, Awaitable[None]]]:
         """Remove a token once the genesis is published and no Pod mounts it."""
@@ -321,6 +361,7 @@ class KubePlatform:
         subject, claim = self._subject, self._current.find(CLAIM, self._subject.claim(name))
         if claim is None or self.member(name).volume is Volume.ABSENT:
             await self._writer.create(storage.claim(subject, name, self._settings.access_mode))
+            self._new_claims.add(name)
         else:
             await self._writer.merge(claim, storage.growth_patch(subject, claim))
 
@@ -340,6 +381,8 @@ class KubePlatform:
             return
         if (CLAIM.kind, subject.claim(name)) in self._current.taken:
             raise TakenError(CLAIM.kind, subject.claim(name))
+        if self._would_wait(name):
+            return
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
         subject = replace(subject, next_members=next_members)
@@ -347,11 +390,22 @@ class KubePlatform:
         await self._writer.create_pod(body)
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 
+    def _would_wait(self, name: str) -> bool:
+        """True while a new Pod would cause Warnings, because what it mounts is being created."""
+        snapshot, subject = self._current, self._subject
+        claim = snapshot.find(CLAIM, subject.claim(name))
+        if name in self._new_claims or (claim is not None and is_being_provisioned(claim)):
+            return True
+        is_missing = subject.tls_secret is not None and subject.tls_secret not in snapshot.given
+        return is_missing and lost_secrets.is_being_issued(snapshot, subject.name)
+
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Evict the member's Pod, once the API server would accept its successor."""
         existing = self._current.find(POD, name)
         if existing is None or is_terminating(existing):
             return False
+        if (problem := lost_secrets.members_tls_problem(self._current)) is not None:
+            raise StoreError(f"it would not start again, because {problem}")
         body = pod(self._subject, name, self._settings.pod, template, with_token=False)
         # Without the dry run, a spec that admission refuses would leave the member down.
         body["metadata"]["name"] = f"{name}-trial"
@@ -368,9 +422,9 @@ class KubePlatform:
         existing, subject = self._current.find(POD, name), self._subject
         if existing is None or is_terminating(existing):
             return False
-        if name not in subject.everyone:
-            await self._delete_secret(subject.token_secret(name))
         await self._writer.delete(existing)
+        if name not in subject.everyone:  # second, or the kubelet might fail to mount it again
+            await self._delete_secret(subject.token_secret(name))
         return True
 
     # --- keys ------------------------------------------------------------------------------------
@@ -396,8 +450,17 @@ class KubePlatform:
         self._remember(replace(self._current, objects=objects))
 
     def client_keys(self) -> Mapping[str, ClientKey]:
-        """The clients' keys. Raises StoreError if they are missing or damaged."""
+        """The clients' keys, except for those that are missing or damaged."""
         return credentials.client_keys(self._current)
+
+    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
+        """Restore lost keys from the Secrets that clients mount."""
+        for secret in await lost_secrets.restore_client_keys(self._writer, self._current, named):
+            name = secret["metadata"]["name"]
+            objects = {**self._current.objects, (SECRET.kind, name): secret}
+            self._remember(replace(self._current, objects=objects))
+            note = f"restored the Secret {name} from the Secrets that clients mount"
+            await self.report(EventReason.SECRET_RESTORED, note)
 
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether all Secrets with keys, and with `tokens` those with tokens, exist."""
@@ -421,6 +484,9 @@ class KubePlatform:
                 f"the Secret {missing[0]} is missing, which was kept with the volumes of cluster "
                 f"id {subject.cluster_id}: restore it, nobody else can read or write them"
             )
+        was_started = snapshot.status is not None and snapshot.status.membership is not None
+        if missing and (was_started or credentials.mounted_keys(snapshot)):
+            raise StoreError(f"the Secret {missing[0]} of a running cluster is missing: restore it")
         if subject.admin_secret in missing:
             await self._writer.create(secrets.admin(subject, Ed25519Signer.generate().seed))
         if subject.client_keys_secret in missing:
@@ -459,10 +525,14 @@ class KubePlatform:
             await self._writer.delete(secret)
 
     def authority(self) -> bytes | None:
-        """`ca.crt` of the user's Secret. Raises StoreError when that is missing."""
-        name = self._subject.tls_secret
+        """`ca.crt` of the user's Secret, or else the clients' copy. Raises StoreError."""
+        subject, name = self._subject, self._subject.tls_secret
         if name is None:
             return None
+        first = self._current.find(SECRET, subject.client_secret(subject.cluster.spec.clients[0]))
+        copy = secrets.data_of(first).get(AUTHORITY_FILE) if first else None
+        if copy and lost_secrets.members_tls_problem(self._current):
+            return copy
         data = credentials.given_secret(self._current, name, "spec.tls", (AUTHORITY_FILE,))
         return data[AUTHORITY_FILE]
 
@@ -478,7 +548,7 @@ class KubePlatform:
         stored, read_by_clients = secrets.data_of(kept), secrets.data_of(first) if first else {}
         return StoredGenesis(
             place=f"the ConfigMap {subject.genesis_map}",
-            record=stored[genesis.RECORD],
+            record=stored.get(genesis.RECORD, b""),
             epochs=stored.get(genesis.RECORDS),
             published=read_by_clients.get(secrets.GENESIS),
         )

@@ -36,17 +36,30 @@ class PullSecret:
                 await self._writer.delete(copy)
             self._may_exist = False
             return
-        registries: dict[str, Any] = {}
-        for name in self._settings.pull_secrets:
-            registries = await self._registries(name) | registries
-        wanted = secrets.pull(subject, registries)
+        wanted = await self._wanted(subject)
         if copy is None:
             await self._writer.create(wanted)
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
-        elif copy["data"] != wanted["data"]:
+        elif copy.get("data") != wanted["data"]:
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
             await self._writer.merge(copy, {"metadata": version, "data": wanted["data"]})
+
+    async def is_outdated(self, subject: Subject) -> bool:
+        """Whether `reconcile` has something to repair or to report. Raises ApiError."""
+        if not self._settings.pull_secrets:
+            return False
+        copy = await self._writer.api.get(SECRET, subject.namespace, subject.pull_secret)
+        try:
+            return copy is None or copy.get("data") != (await self._wanted(subject))["data"]
+        except ActionError:
+            return True
+
+    async def _wanted(self, subject: Subject) -> dict[str, Any]:
+        registries: dict[str, Any] = {}
+        for name in self._settings.pull_secrets:
+            registries = await self._registries(name) | registries
+        return secrets.pull(subject, registries)
 
     async def _registries(self, name: str) -> dict[str, Any]:
         """The credentials by registry. Nothing else in the Secret leaves its namespace."""

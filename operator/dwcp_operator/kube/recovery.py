@@ -17,6 +17,7 @@ from typing import Final
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
+from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.member_state import has_ended, is_terminating, termination_message
 from dwcp_operator.kube.objects import backup
 from dwcp_operator.kube.objects.names import Object
@@ -68,6 +69,8 @@ async def choose_source(
         pods[claim] = readers.get(name) or await writer.create_pod(body)
     for claim, pod in pods.items():
         _check_started(subject.namespace, claim, pod)
+        if not has_ended(pod) and (cause := await cause_of(writer.api, pod)) is not None:
+            raise ActionError(f"{pod['metadata']['name']}: {cause.text}")
     if not all(map(has_ended, pods.values())):
         return None
     readings = [one for claim, pod in pods.items() if (one := _reading(claim, pod)) is not None]

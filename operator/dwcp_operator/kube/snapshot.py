@@ -32,6 +32,7 @@ from dwcp_operator.kube.api import (
 from dwcp_operator.kube.cluster_domain import cluster_domain
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
 from dwcp_operator.kube.objects.storage import is_original
+from dwcp_operator.plan.observation import Cause
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.concerns import Concern
@@ -64,6 +65,8 @@ class Snapshot:
     sources: frozenset[str] = frozenset()
     """The members of the cluster that this one is recovered from, if their claims exist."""
     concerns: tuple[Concern, ...] = ()
+    causes: Mapping[str, Cause] = field(default_factory=dict)
+    """Why Pods do not run, by their names."""
 
     def find(self, kind: Kind, name: str) -> Object | None:
         """An object of this cluster."""
@@ -98,7 +101,8 @@ class Snapshot:
             status = _STATUS.validate_python(self.raw.get("status"))
         except ValidationError:
             return None
-        return status if status.cluster_id in (None, self.subject.cluster_id) else None
+        is_ours = status.cluster_id in (None, self.subject.cluster_id)
+        return status if is_ours and status.observed_generation >= 0 else None  # -1: the default
 
 
 def subject_of(raw: Mapping[str, Any]) -> Subject:
@@ -198,6 +202,7 @@ def _given(subject: Subject) -> list[str]:
     """The names of the Secrets that the user provides."""
     gateway = subject.cluster.spec.gateway
     names = {subject.tls_secret, None if gateway is None else gateway.tls.secret_name}
+    names |= {gateway.users.secret_name} if gateway and gateway.users else set()
     return sorted(name for name in names if name is not None)
 
 

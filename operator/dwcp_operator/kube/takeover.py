@@ -15,6 +15,7 @@ from dwcp_operator.kube.snapshot import Snapshot, subject_of
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.readiness import Readiness
 
 RESTORING_CONTAINER: Final = "restore-wait"
 """Velero fills a Pod's volumes while this init container runs."""
@@ -95,12 +96,13 @@ def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
         )
         for kind in ("Available", "Progressing", "Degraded")
     )
-    return ClusterStatus(
+    status = ClusterStatus(
         observed_generation=generation,
         summary=SUMMARY,
         cluster_id=subject.adopted_id,
         conditions=conditions,
     )
+    return Readiness().added(None, status, now=since, monotonic_s=0, deadline_s=0)
 
 
 def _is_being_restored(resource: Object) -> bool:

@@ -51,8 +51,8 @@ class Writer:
             what = f"cannot create the Pod {body['metadata']['name']}"
             raise ApiError(what, error.status, error.reason, message) from None
 
-    async def ensure(self, snapshot: Snapshot, body: Object) -> None:
-        """Apply `body` if it or the object has changed.
+    async def ensure(self, snapshot: Snapshot, body: Object) -> Object:
+        """Apply `body` if it or the object has changed, and return the object.
 
         Raises ApiError, TakenError.
         """
@@ -66,7 +66,7 @@ class Writer:
             if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
         elif self._applied.get(key) == (wanted, existing["metadata"]["resourceVersion"]):
-            return
+            return existing
         self._require()
         try:
             applied = await self._api.apply(body)
@@ -79,6 +79,7 @@ class Writer:
             self._require()
             applied = await self._api.apply(body)
         self._applied[key] = (wanted, applied["metadata"]["resourceVersion"])
+        return applied
 
     async def ensure_labels(self, existing: Mapping[str, Any], labels: Mapping[str, str]) -> None:
         """Put back the labels that an object has lost. Raises ApiError."""

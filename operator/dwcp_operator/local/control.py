@@ -91,8 +91,9 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
         "reason": "NotSupervised",
         "message": f"no supervisor runs: start it with `dwcp up --data {layout.root}`",
     }
+    shown = (c for c in status.conditions if c.type != "Stalled")
     conditions = tuple(
-        c.model_copy(update=idle) if c.type == "Progressing" else c for c in status.conditions
+        c.model_copy(update=idle) if c.type in ("Progressing", "Ready") else c for c in shown
     )
     return status.model_copy(update={"conditions": conditions})
 

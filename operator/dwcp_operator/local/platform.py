@@ -38,6 +38,7 @@ from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
+from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import (
     ROTATE_ADMIN_KEY_ANNOTATION,
@@ -53,6 +54,7 @@ from dwcp_operator.resource.pods import (
     Upgrade,
     tracing_variables,
 )
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.files import PUBLIC, replace_file, sync_directory, write_once
@@ -137,6 +139,10 @@ class LocalPlatform:
         self._stored_genesis = self._genesis()
         return True
 
+    async def have_keys_changed(self) -> bool:
+        """False: keys are read from their files whenever they are used."""
+        return False
+
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write status.json, with the other fields that `dwcp status` shows."""
         self.status = status
@@ -176,6 +182,16 @@ class LocalPlatform:
         """A local cluster has no supporting objects."""
         del seen
         self._reported = ""
+        return iter(())
+
+    def concerns(self, seen: Situation) -> Iterator[Concern]:
+        """None, as there are no supporting objects."""
+        del seen
+        return iter(())
+
+    def waits(self, seen: Situation) -> Iterator[WaitFor]:
+        """None, as there are no supporting objects."""
+        del seen
         return iter(())
 
     # --- members ---------------------------------------------------------------------------------
@@ -361,6 +377,9 @@ class LocalPlatform:
         path = self._layout.token(name)
         path.parent.mkdir(exist_ok=True, mode=0o700)
         write_once(path, secrets.token_hex(TOKEN_BYTES).encode())
+
+    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
+        """Do nothing: a data directory has no second copy of a key."""
 
     async def replace_client_key(self, client: str) -> None:
         """Write another key, and remember which annotation asked for it."""

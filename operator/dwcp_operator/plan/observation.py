@@ -24,6 +24,26 @@ class Source(StrEnum):
     SERVING = "serving"
 
 
+class CauseReason(StrEnum):
+    """Why the platform cannot run a process. These are reasons of conditions."""
+
+    IMAGE = "ImageUnavailable"
+    UNSCHEDULABLE = "Unschedulable"
+    UNBOUND = "VolumeUnbound"
+    MOUNT = "VolumeNotMounted"
+    MEMORY = "OutOfMemory"
+    CRASH = "CrashLoop"
+    CONTAINER = "ContainerCannotStart"
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """Why the platform cannot run a process, and what to do."""
+
+    reason: CauseReason
+    text: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rolling:
     """How members are brought to another revision.
@@ -222,6 +242,8 @@ class MemberObserved:
     - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
     - `storage_class`, `zone`, `node`: None if unknown.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
+    - `cause`: why it does not run, if the platform knows.
+    - `evicted`: it is being stopped on purpose, as by a drain.
     """
 
     name: str
@@ -246,6 +268,8 @@ class MemberObserved:
     zone: str | None = None
     node: str | None = None
     failing_for_ms: int = 0
+    cause: Cause | None = None
+    evicted: bool = False
 
     @property
     def ready(self) -> bool:
@@ -262,10 +286,11 @@ class MemberObserved:
 class RequestResult:
     """What became of a request that the operator sent through the log.
 
-    `problem` says why it did not get through.
+    `problem` says why it did not get through. Without a usable key, it was not even sent.
     """
 
     problem: str | None = None
+    was_sent: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

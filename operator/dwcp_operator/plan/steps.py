@@ -23,6 +23,7 @@ class WaitReason(StrEnum):
     LEARNERS = "WaitingForLearners"
     SETTLED = "WaitingForSettledEpoch"
     SETTINGS = "ChangingSettings"
+    GATEWAYS = "WaitingForGateways"
 
 
 class Step:

@@ -60,9 +60,9 @@ class BackupSpec(BackupStore):
 
 
 class BackupCondition(Model):
-    """Whether the last attempt produced a valid backup."""
+    """Complete says whether the last attempt produced a valid backup."""
 
-    type: Literal["Complete"]
+    type: Literal["Complete", "Ready", "Stalled"]
     """The condition."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""
@@ -103,7 +103,7 @@ class BackupStatus(Model):
     """The observed state of the backups."""
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on."""
+    """The last generation of the spec that the operator has acted on; -1 before it has."""
     last: BackupTaken | None = None
     """The newest backup."""
     taken: int = 0
@@ -113,7 +113,7 @@ class BackupStatus(Model):
     tried_at: Time | None = None
     """When the last attempt ended."""
     conditions: Annotated[tuple[BackupCondition, ...], Field(strict=False)] = ()
-    """The only condition type is Complete."""
+    """Complete, and Ready and Stalled for Flux, Argo CD and `kubectl wait`."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""

@@ -91,6 +91,8 @@ ConditionType = Literal[
     "NodesSpread",
     "StoreFull",
     "Encrypted",
+    "Ready",
+    "Stalled",
 ]
 
 
@@ -420,7 +422,7 @@ class ClusterStatus(Model):
     view, primary and mode are shown only when f+1 verified reports agree."""
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on."""
+    """The last generation of the spec that the operator has acted on; -1 before it has."""
     mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
     """The current mode."""
     mode_reason: str = ""
@@ -473,8 +475,7 @@ class ClusterStatus(Model):
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
-    """Available, Progressing, Degraded, QuorumAtRisk, ByzantineFault, ModeSettled, ZonesSpread,
-    NodesSpread, StoreFull, Encrypted."""
+    """The conditions. Ready and Stalled sum up the others."""
 
     def manifest(self) -> dict[str, object]:
         """The status as in the resource: camelCase, absent fields left out."""

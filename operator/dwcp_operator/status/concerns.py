@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-
-from dwcp_operator.status.event_reasons import EventReason
+from enum import StrEnum
 
 
 @dataclass(frozen=True, slots=True)
 class Concern:
     """A problem: the condition's reason, a few words for the summary, and what to do."""
 
-    reason: EventReason
+    reason: StrEnum
     summary: str
     message: str

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Literal
 
@@ -19,21 +19,26 @@ from dwcp_operator.plan.agreement import (
     good_members,
     verified_reports,
 )
-from dwcp_operator.plan.observation import Desired, Observed, RequestResult
+from dwcp_operator.plan.observation import Desired, MemberObserved, Observed
 from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.rules import CRASH_TRUST_SIZES
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
+from dwcp_operator.status.grouping import grouped
 from dwcp_operator.status.mode_reason import mode_reason
-from dwcp_operator.status.progress import activity, waiting
+from dwcp_operator.status.progress import activities, waiting
 
 Status = Literal["True", "False", "Unknown"]
 
 
 class Reason(StrEnum):
-    """Every reason a condition may have, besides the planner's WaitReason."""
+    """Every reason a condition may have, besides WaitReason and CauseReason."""
 
+    READY = "ClusterReady"
+    RETRYING = "Retrying"
+    NOT_STALLED = "NotStalled"
+    NOT_CHECKED = "NotChecked"
     REQUESTS_SUCCEED = "RequestsSucceed"
     REQUESTS_FAIL = "RequestsFail"
     CHECKING = "Checking"
@@ -85,6 +90,11 @@ class Reason(StrEnum):
     PLAIN_TEXT = "PlainText"
 
 
+_STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
+PLANNED: Final = (*_STARTING, Reason.ROLLING)
+"""The reasons with which Degraded is False although members are missing."""
+
+
 @dataclass(frozen=True, slots=True)
 class Situation:
     """The inputs from which the conditions are computed."""
@@ -95,6 +105,8 @@ class Situation:
     agreed: Agreement
     good: tuple[str, ...]
     """Members that vote in the agreed view and are not known to be faulty."""
+    planned: Reason | None = None
+    """Why it is no fault that members do not vote: all are starting, or one is restarted."""
 
     @property
     def n(self) -> int:
@@ -120,51 +132,88 @@ def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> 
     return Situation(desired, observed, steps, agreed, tuple(sorted(good)))
 
 
+def with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
+    """Decide whether members are missing on purpose.
+
+    The reason of Degraded carries this from one status to the next, until all members vote, or one
+    takes longer than spec.upgrade.stepDeadline.
+    """
+    was = next((c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None)
+    members = [seen.observed.member(name) for name in seen.desired.members]
+    missing = [m for m in members if not m.ready]
+    rolling = seen.desired.rolling
+    is_late = any(max(m.unready_for_ms, m.steady_for_ms) >= rolling.deadline_ms for m in missing)
+    restarts = any(isinstance(step, steps.RollMember) for step in seen.steps)
+    if not seen.begun or seen.desired.paused or is_late:
+        return seen
+    was_available = any((c.type, c.status) == ("Available", "True") for c in previous)
+    has_lost_quorum = was_available and len(seen.good) < quorum(seen.n)
+    if was in _STARTING and (missing or not seen.good) and not has_lost_quorum:
+        return replace(seen, planned=Reason.STARTING_MEMBERS)
+    if len(missing) == 1 and (was == Reason.ROLLING or not rolling.settled or missing[0].evicted):
+        return replace(seen, planned=Reason.ROLLING)
+    return replace(seen, planned=Reason.ROLLING) if restarts and not missing else seen
+
+
 def conditions(
     seen: Situation, generation: int, previous: tuple[Condition, ...], now: str
 ) -> tuple[Condition, ...]:
-    """All conditions; `now` (RFC 3339) is the transition time of those that changed."""
+    """All but Ready and Stalled. `now` (RFC 3339) is the transition time of those that changed."""
     before = {c.type: c for c in previous}
-    out = []
-    for kind, (status, reason, message) in _all(seen):
-        old = before.get(kind)
-        since = old.last_transition_time if old is not None and old.status == status else now
-        out.append(
-            Condition(
-                type=kind,
-                status=status,
-                reason=str(reason),
-                message=message[:4096],
-                observed_generation=generation,
-                last_transition_time=since,
-            )
-        )
-    return tuple(out)
+    verdicts = _all(with_planned(seen, previous))
+    return tuple(condition(kind, one, generation, before.get(kind), now) for kind, one in verdicts)
+
+
+def condition(
+    kind: ConditionType,
+    verdict: tuple[Status, str, str],
+    generation: int,
+    old: Condition | None,
+    now: str,
+) -> Condition:
+    """A condition with this status, reason and message. `old` is the one that it replaces."""
+    status, reason, message = verdict
+    return Condition(
+        type=kind,
+        status=status,
+        reason=str(reason),
+        message=message[:4096],
+        observed_generation=generation,
+        last_transition_time=old.last_transition_time if old and old.status == status else now,
+    )
 
 
 def summary(seen: Situation) -> str:
     """The cluster's health in a few words: the worst thing first."""
     down = sum(not seen.observed.member(name).ready for name in seen.desired.members)
-    runs, rule = seen.agreed.mode, seen.desired.mode
-    wanted = rule.forced or rule.fixed
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
-        return "Starting"
+        return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else "Starting"
     if seen.hibernates:
         return "Hibernating" if down < seen.n else "Hibernated"
+    if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
+        return "Starting"
     if len(seen.good) < quorum(seen.n):
         return f"No quorum: {len(seen.good)} of {seen.n} members vote"
-    if (request := seen.observed.request) != RequestResult():
+    if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
     if _is_corrupt(seen):
         return "Requests fail"
     if _is_full(seen):
         return "Full"
+    return _summary_while_available(seen, down)
+
+
+def _summary_while_available(seen: Situation, down: int) -> str:
+    runs, rule = seen.agreed.mode, seen.desired.mode
+    wanted = rule.forced or rule.fixed
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
+    if cause := _causes(seen):
+        return f"{_members(down)} down: {cause[0]}" if down else f"Degraded: {cause[0]}"
     if down:
-        return f"{_members(down)} down"
+        return "Updating" if seen.planned else f"{_members(down)} down"
     if seen.desired.settings or (wanted or runs) != runs:
         return f"Switching to {wanted}" if wanted not in (None, runs) else "Changing settings"
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
@@ -200,6 +249,8 @@ def _available(seen: Situation) -> Verdict:
         return _accepts_writes(seen, f"{votes} in view {seen.agreed.view}")
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
+    if seen.planned is Reason.STARTING_MEMBERS:
+        return "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
     advice = "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
     return "False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}"
 
@@ -218,6 +269,9 @@ def _accepts_writes(seen: Situation, votes: str) -> Verdict:
         return "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
     if (request := seen.observed.request) is None:
         return "False", Reason.CHECKING, f"{votes}, and a first request is under way"
+    if not request.was_sent:
+        why = f"the operator cannot send a request: {request.problem}"
+        return "Unknown", Reason.NOT_CHECKED, f"{votes}, but {why}"
     if request.problem is not None:
         return "False", Reason.REQUESTS_FAIL, f"{votes}, but a request failed: {request.problem}"
     if _is_full(seen):
@@ -249,13 +303,13 @@ def _progressing(seen: Situation) -> Verdict:
     acts = [step for step in seen.steps if isinstance(step, steps.Action)]
     waits = [s for s in seen.steps if isinstance(s, WaitFor)]
     if acts:
-        return "True", _ACTION_REASONS[type(acts[0])], "; ".join(map(activity, acts))
+        return "True", _ACTION_REASONS[type(acts[0])], activities(acts)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
     if any(isinstance(s, steps.ReportRollFailed) for s in seen.steps):
         return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
     if waits:
-        return "True", waits[0].reason, "; ".join(dict.fromkeys(map(waiting, waits)))
+        return "True", *(_causes(seen) or (waits[0].reason, waiting(waits)))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
     settled, reason, why = _mode_settled(seen)
@@ -264,11 +318,46 @@ def _progressing(seen: Situation) -> Verdict:
     return "False", Reason.SETTLED, "the cluster matches the resource"
 
 
+def _causes(seen: Situation) -> tuple[StrEnum, str] | None:
+    """Why members, or those that are to join, do not run: the first reason, and all messages."""
+    replicas = () if seen.hibernates else (*seen.observed.members, *seen.observed.joining)
+    causes = {m.name: m.cause for m in replicas if m.cause is not None}
+    if not causes:
+        return None
+    messages = (f"{name}: {cause.text}" for name, cause in causes.items())
+    return next(iter(causes.values())).reason, grouped(seen.desired.cluster, messages)
+
+
 def _degraded(seen: Situation) -> Verdict:
-    for step in seen.steps:
-        trouble = _trouble(step)
-        if trouble is not None:
-            return "True", *trouble
+    fault, cause = _fault(seen), _causes(seen)
+    if fault is not None and cause is not None:
+        return "True", fault[0], f"{cause[1]}; {fault[1]}"
+    if (problem := fault or cause) is not None:
+        return "True", *problem
+    if not seen.begun:
+        return _degraded_during_bootstrap(seen)
+    if seen.hibernates:
+        return "False", Reason.HIBERNATED, _HIBERNATED
+    missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
+    if seen.planned is Reason.STARTING_MEMBERS:
+        return "False", seen.planned, "the members are starting"
+    if seen.planned is not None:
+        who = missing[0] if missing else "a member"
+        return "False", seen.planned, f"{who} is being restarted for a change"
+    missing += [m.name for m in seen.observed.joining if _is_silent(seen, m)]
+    if missing:
+        return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
+    return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
+
+
+def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
+    return joining.failing_for_ms >= seen.desired.rolling.deadline_ms
+
+
+def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
+    """A fault that the planner or the members report."""
+    if troubles := [trouble for step in seen.steps if (trouble := _trouble(step))]:
+        return troubles[0][0], grouped(seen.desired.cluster, (text for _, text in troubles))
     for member in seen.observed.members:
         if member.report is not None and member.report.mute is not None:
             message = (
@@ -277,27 +366,14 @@ def _degraded(seen: Situation) -> Verdict:
             )
             if member.has_lost_its_log:
                 message += ". Its log cannot be repaired, so it is replaced while a quorum votes"
-            return "True", Reason.MEMBER_MUTE, message
-    missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
+            return Reason.MEMBER_MUTE, message
     if seen.desired.rolling.failed is not None:
-        return (
-            "True",
-            Reason.ROLLED_BACK,
-            (
-                f"a member did not come back with revision {seen.desired.rolling.failed}, and the "
-                "members were rolled back: change the spec, or set the annotation "
-                "dwcp.dev/restart to try again"
-            ),
+        return Reason.ROLLED_BACK, (
+            f"a member did not come back with revision {seen.desired.rolling.failed}, and the "
+            "members were rolled back: change the spec, or set the annotation "
+            "dwcp.dev/restart to try again"
         )
-    if not seen.begun:
-        return _degraded_during_bootstrap(seen)
-    if seen.hibernates:
-        return "False", Reason.HIBERNATED, _HIBERNATED
-    if missing and _is_planned(seen, missing):
-        return "False", Reason.ROLLING, f"{missing[0]} is being restarted for a change"
-    if missing:
-        return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
-    return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
+    return None
 
 
 def _degraded_during_bootstrap(seen: Situation) -> Verdict:
@@ -313,13 +389,6 @@ def _degraded_during_bootstrap(seen: Situation) -> Verdict:
         message = f"{what}, and a new cluster needs all members: check the Pod and its log"
         return "True", Reason.MEMBERS_NOT_READY, message
     return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
-
-
-def _is_planned(seen: Situation, missing: list[str]) -> bool:
-    """True while one member is down for a change that is rolled out, and not for too long."""
-    rolling = seen.desired.rolling
-    down_ms = max(seen.observed.member(name).unready_for_ms for name in missing)
-    return not rolling.settled and len(missing) == 1 and down_ms < rolling.deadline_ms
 
 
 def _trouble(step: Step) -> tuple[Reason, str] | None:
@@ -358,6 +427,8 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     spare = len(seen.good) - quorum(seen.n)
     if seen.hibernates:
         return "Unknown", Reason.HIBERNATED, _HIBERNATED
+    if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
+        return "Unknown", seen.planned, "the members are starting"
     if spare < 0:
         missing = "1 more member" if spare == -1 else f"{-spare} more members"
         return "True", Reason.QUORUM_LOST, f"{missing} must vote before writes resume"

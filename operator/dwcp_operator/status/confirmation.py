@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
 
 CONFIRMATIONS: Final = 3
 """A lost quorum is reported after this many consecutive observations."""
+CONFIRMATIONS_IN_CHANGE: Final = 20
+"""The same while the members change their leader or their epoch, which takes a moment."""
 
 
 class QuorumLossFilter:
@@ -26,4 +29,12 @@ class QuorumLossFilter:
         """True if `after` reports a lost quorum that too few observations have confirmed."""
         lost = has_quorum(before) and available_reason(after) == Reason.QUORUM_LOST
         self._misses = self._misses + 1 if lost else 0
-        return lost and self._misses < CONFIRMATIONS
+        is_changing = lost and before is not None and _is_changing(before, after)
+        return lost and self._misses < (CONFIRMATIONS_IN_CHANGE if is_changing else CONFIRMATIONS)
+
+
+def _is_changing(before: ClusterStatus, after: ClusterStatus) -> bool:
+    """True if enough members are ready to vote, or if a sound cluster is being changed."""
+    shown = {(c.type, c.status) for c in before.conditions}
+    could_vote = bool(after.members) and after.ready_replicas >= quorum(len(after.members))
+    return could_vote or {("Progressing", "True"), ("Degraded", "False")} <= shown

@@ -40,6 +40,10 @@ class EventReason(StrEnum):
     ADMIN_KEY_CHANGED = "AdminKeyChanged"
     ADMIN_KEY_LOST = "AdminKeyLost"
     ADMIN_KEY_MISUSED = "AdminKeyMisused"
+    SECRET_MISSING = "SecretMissing"  # noqa: S105 - a reason
+    SECRET_RESTORED = "SecretRestored"  # noqa: S105 - a reason
+    AUTHORITY_REPLACED = "AuthorityReplaced"
+    GATEWAYS_NOT_READY = "GatewaysNotReady"
     RESTORED = "Restored"
     RETAINED_VOLUMES = "RetainedVolumes"
     VOLUMES_ADOPTED = "VolumesAdopted"

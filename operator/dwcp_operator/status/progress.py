@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from dwcp_operator.plan import steps
@@ -39,16 +40,27 @@ _WAITS: Final[dict[WaitReason, str]] = {
     WaitReason.BACKUP: "the backup to be served",
     WaitReason.LEARNERS: "{0} to copy the state",
     WaitReason.SETTLED: "the new epoch to be settled",
+    WaitReason.GATEWAYS: "the gateways to be ready",
     WaitReason.SETTINGS: "the members to agree on: {0}",
 }
 
 
-def activity(step: Step) -> str:
-    """Describe the current action; "" for waits and reports."""
-    member = getattr(step, "member", "") or ", ".join(getattr(step, "members", ()))
-    return _ACTIVITIES.get(type(step), "").format(member)
+def activities(actions: Iterable[Step]) -> str:
+    """Describe the current actions. Those of one kind share a phrase."""
+    members: dict[type[Step], list[str]] = {}
+    for step in actions:
+        names = [step.member] if hasattr(step, "member") else getattr(step, "members", ())
+        members.setdefault(type(step), []).extend(names)
+    phrases = (_ACTIVITIES.get(kind, "").format(", ".join(who)) for kind, who in members.items())
+    return "; ".join(filter(None, phrases))
 
 
-def waiting(wait: WaitFor) -> str:
-    """Describe what the operator is waiting for."""
-    return f"waiting for {_WAITS[wait.reason].format(', '.join(wait.members))}"
+def waiting(waits: Iterable[WaitFor]) -> str:
+    """Describe what the operator is waiting for. Waits with one reason share a phrase."""
+    members: dict[WaitReason, list[str]] = {}
+    for wait in waits:
+        members.setdefault(wait.reason, []).extend(wait.members)
+    return "; ".join(
+        f"waiting for {_WAITS[reason].format(', '.join(dict.fromkeys(names)))}"
+        for reason, names in members.items()
+    )

@@ -1,4 +1,7 @@
-"""The events that report how a status differs from the one before."""
+"""The events that report how a status differs from the one before.
+
+Warnings about members that do not vote depend on time too: see warning_events.py.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,7 @@ class Transition:
 
 _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
     ("Available", "True"): (EventReason.AVAILABLE, "Normal"),
-    ("Available", "False"): (EventReason.UNAVAILABLE, "Warning"),
-    ("Degraded", "True"): (EventReason.DEGRADED, "Warning"),
     ("Degraded", "False"): (EventReason.RECOVERED, "Normal"),
-    ("QuorumAtRisk", "True"): (EventReason.QUORUM_AT_RISK, "Warning"),
     ("QuorumAtRisk", "False"): (EventReason.QUORUM_SAFE, "Normal"),
     ("ByzantineFault", "True"): (EventReason.BYZANTINE_FAULT, "Warning"),
     ("ByzantineFault", "Unknown"): (EventReason.BYZANTINE_FAULT, "Warning"),
@@ -71,19 +71,9 @@ def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Tra
 
 def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     was = {m.name: m.ready for m in before.members} if before is not None else {}
-    suspected = {m.name: m.suspicion for m in before.members} if before is not None else {}
     for member in after.members:
-        if member.suspicion is not None and suspected.get(member.name) != member.suspicion:
-            note = f"{member.name} is suspected by f+1 members: {member.suspicion}"
-            yield Transition(EventReason.MEMBER_SUSPECTED, note, "Warning")
-    for member in after.members:
-        if member.ready == was.get(member.name, False):
-            continue
-        if member.ready:
+        if member.ready and not was.get(member.name, False):
             yield Transition(EventReason.MEMBER_READY, f"{member.name} votes")
-        else:
-            note = f"{member.name} does not vote ({member.role})"
-            yield Transition(EventReason.MEMBER_NOT_READY, note, "Warning")
 
 
 _REASONS: dict[str, EventReason] = {
@@ -106,6 +96,4 @@ def _condition(old: Condition | None, new: Condition) -> Transition | None:
         return None  # don't report that a new cluster is not at risk
     if reason is EventReason.STORE_HAS_SPACE and old is not None and old.status == "Unknown":
         return None  # the members report again, as after a start
-    if old is None and new.type == "Available":
-        return None  # the cluster is still being created
     return Transition(reason, f"{new.reason}: {new.message}", kind)

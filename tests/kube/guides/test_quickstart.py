@@ -49,11 +49,13 @@ def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
 
 
 def test_kubectl_get_shows_readiness_mode_view_and_primary(cluster: Cluster) -> None:
+    cluster.wait_ready()
     header, row = cluster.sandbox.kubectl("get", "dwcpclusters", cluster.where).splitlines()
-    assert header.split()[:7] == ["NAME", "READY", "STATUS", "MODE", "EPOCH", "VIEW", "PRIMARY"]
+    assert " ".join(header.split()[:8]) == "NAME READY MEMBERS STATUS MODE EPOCH VIEW PRIMARY"
     status = cluster.status()
-    assert row.split()[:7] == [
+    assert row.split()[:8] == [
         "quickstart",
+        "True",
         "4/4",
         "Healthy",
         "Datacenter",

@@ -97,6 +97,31 @@ def test_an_alert_is_raised_by_its_cause(alert: str, tmp_path: Path) -> None:
     assert rule["annotations"]["summary"]
 
 
+def test_missing_votes_raise_no_alert_if_the_operator_expects_them(tmp_path: Path) -> None:
+    """The rules are those of seven members, as until Prometheus has loaded the next ones."""
+    metric = 'dwcp_operator_votes_needed{cluster_namespace="shop",cluster_name="demo"}'
+    query = 'count(ALERTS{alertname="DWCPNoQuorum",alertstate="firing"}) or vector(0)'
+    cases = {"starting": (0, 0, 0), "scaled down": (3, 4, 0), "stuck": (5, 0, 1)}
+    tests = [
+        {
+            "name": name,
+            "input_series": [
+                {"series": metric, "values": f"{needed}x9"},
+                *({"series": f"dwcp_ready{{{LABELS % i}}}", "values": "1x9"} for i in range(votes)),
+            ],
+            "promql_expr_test": [
+                {"expr": query, "eval_time": "5m", "exp_samples": [{"labels": "{}", "value": n}]}
+            ],
+        }
+        for name, (needed, votes, n) in cases.items()
+    ]
+    seven = monitoring.prometheus_rule(subject(replicas=7))["spec"]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(seven))
+    whole = {"rule_files": ["rules.yaml"], "tests": tests}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) -> None:
     labels = 'backup_namespace="shop",backup_cluster="demo",backup="nightly"'
     metric = f"dwcp_operator_backup_deadline_timestamp_seconds{{{labels}}}"

@@ -102,7 +102,7 @@ async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
         assert name not in server.names("secrets")
         last = status(server)["last"]
         assert (last["file"], last["revision"]) == ("demo-1.dwcpbackup", 3)
-        (condition,) = status(server)["conditions"]
+        condition = status(server)["conditions"][0]
         assert (condition["status"], condition["reason"]) == ("True", "Taken")
         writes = len(server.writes)
         for _ in range(3):
@@ -127,7 +127,7 @@ async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str
         await work.round()
         end(server, phase, message)
         await work.round()
-        (condition,) = status(server)["conditions"]
+        condition = status(server)["conditions"][0]
         assert condition["reason"] == "Failed"
         assert why in condition["message"]
         assert status(server)["failures"] == 1
@@ -264,3 +264,26 @@ async def test_a_pod_that_the_quota_refuses_is_reported_with_the_field_to_set() 
         message = status(server)["conditions"][0]["message"]
         assert "nightly-*: must specify limits.cpu" in message, "the same for each attempt"
         assert message.endswith("spec.resources")
+
+
+async def test_ready_and_stalled_follow_the_attempts_and_the_secrets() -> None:
+    async def verdict() -> tuple[str, str, str]:
+        await work.round()
+        _, ready, stalled = status(server)["conditions"]
+        return ready["status"], ready["reason"], stalled["status"]
+
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(every="3600s", keySecretName="key"))
+        work = loop(api)
+        await work.round()
+        assert await verdict() == ("False", "Running", "False")
+        (name,) = server.names("pods")
+        waits = {"name": "backup", "state": {"waiting": {"reason": "ErrImagePull"}}}
+        server.objects["pods", "shop", name]["status"] = {"containerStatuses": [waits]}
+        assert await verdict() == ("False", "ImageUnavailable", "False")
+        end(server, "Succeeded", json.dumps(TAKEN))
+        assert await verdict() == ("True", "Taken", "False")
+        assert await verdict() == ("False", "SecretMissing", "True")
+        server.put("secrets", build.certificate(subject(), "key", {"backup.key": b"x"}))
+        assert await verdict() == ("True", "Taken", "False")

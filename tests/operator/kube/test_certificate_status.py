@@ -22,7 +22,9 @@ async def test_the_status_warns_before_a_users_certificate_expires(tmp_path: Pat
         reconciler = Reconciler(platform_of(api, http), http, metrics)
         for days, reason in ((1, None), (0.2, "Expiring"), (-0.5, "Invalid"), (1, None)):
             authority.issue("tls", days=days)
-            data = {name: (tmp_path / name).read_bytes() for name in ("ca.crt", "tls.crt")}
+            data = {
+                name: (tmp_path / name).read_bytes() for name in ("ca.crt", "tls.crt", "tls.key")
+            }
             server.put("secrets", secrets.certificate(subject(), "mine", data))
             status = await reconciler.current_status()
             assert status is not None

@@ -99,7 +99,7 @@ async def test_a_lost_client_secret_is_made_again_with_the_same_key() -> None:
         lost = server.objects.pop(("secrets", "shop", "demo-client"))
         await platform.read()
         genesis.refresh()
-        assert not genesis.published
+        assert genesis.published, "the cluster does not count as new"
         await genesis.publish()
         assert server.objects["secrets", "shop", "demo-client"]["data"] == lost["data"]
 

@@ -45,7 +45,7 @@ async def test_a_new_resource_gets_keys_volumes_and_pods() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         put_resource(server)
         loop = reconciler(api, http)
-        for _ in range(3):
+        for _ in range(4):
             assert await loop.round() is not None
             loop.touch()
         tag = UID[:8]

@@ -36,7 +36,7 @@ def watched(server: ApiServer) -> dict[tuple[str, str, str], Object]:
 async def test_every_object_is_watched_and_the_restore_service_comes_back(setup: Setup) -> None:
     server, api, http = setup
     loop = reconciler(api, http)
-    await rounds(loop, 2)
+    await rounds(loop, 3)
     assert "demo-restore" in server.names("pods")
     for body in watched(server).values():
         assert body["metadata"]["labels"][MANAGER_LABEL] == MANAGER
@@ -67,7 +67,7 @@ async def test_objects_get_their_labels_and_owner_back_and_none_is_replaced(
         return {k: [o["metadata"].get(p) for p in parts] for k, o in watched(server).items()}
 
     loop = reconciler(api, http)
-    await rounds(loop, 3)
+    await rounds(loop, 4)
     before = identities()
     for place, body in watched(server).items():
         if place[2] != "demo-restore":

@@ -78,6 +78,7 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
     names = [c["name"] for c in version["additionalPrinterColumns"]]
     assert names == [
         "Ready",
+        "Members",
         "Status",
         "Mode",
         "Epoch",

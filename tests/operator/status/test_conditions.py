@@ -9,6 +9,7 @@ import pytest
 from dwcp.wire.status import DiskView, StoreView
 from dwcp_operator.plan.agreement import agreement
 from dwcp_operator.plan.observation import (
+    CauseReason,
     Desired,
     EvidenceSeen,
     GenesisHeld,
@@ -79,7 +80,9 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
 
 def verdicts(seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
     computed = conditions(situation(DESIRED, seen, steps), 3, (), NOW)
-    assert tuple(c.type for c in computed) == get_args(ConditionType)
+    assert tuple(c.type for c in computed) == get_args(ConditionType)[:-2], (
+        "all but Ready and Stalled"
+    )
     return {c.type: (c.status, c.reason) for c in computed}
 
 
@@ -512,7 +515,8 @@ def test_progress_shows_as_long_as_its_step_is_planned(step: Step, reason: str) 
 @pytest.mark.lint
 def test_the_reference_explains_every_reason() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
-    assert [reason for reason in (*Reason, *WaitReason) if f"`{reason}`" not in page] == []
+    reasons = (*Reason, *WaitReason, *CauseReason)
+    assert [reason for reason in reasons if f"`{reason}`" not in page] == []
 
 
 @pytest.mark.parametrize(

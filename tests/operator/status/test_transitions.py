@@ -41,7 +41,7 @@ def test_a_new_cluster_causes_no_warning() -> None:
 
 def test_losing_and_regaining_a_primary_causes_events_in_order() -> None:
     up, down = status(1, "True"), status(2, "False", ready=False)
-    assert reasons(up, down) == ["MemberNotReady", "ViewChanged", "Unavailable"]
+    assert reasons(up, down) == ["ViewChanged"], "the warnings are in warning_events.py"
     assert reasons(down, status(2, "True")) == ["MemberReady", "Available"]
     assert reasons(up, up) == []
 
@@ -59,15 +59,6 @@ def test_a_mode_switch_is_reported_once_with_its_measurements() -> None:
     assert reasons(after, after) == []
     fallen = after.model_copy(update={"mode": "Internet", "epoch": 2})
     assert reasons(after, fallen) == ["ModeSwitched"], "a fail-over was not decided"
-
-
-def test_a_suspicion_of_f_plus_one_members_is_reported_once() -> None:
-    calm = status(1, "True")
-    (member,) = calm.members
-    suspect = member.model_copy(update={"suspicion": "lagging"})
-    worse = calm.model_copy(update={"members": (suspect,)})
-    assert reasons(calm, worse) == ["MemberSuspected"]
-    assert reasons(worse, worse) == []
 
 
 def test_a_refresh_for_the_evidence_is_reported_once() -> None:

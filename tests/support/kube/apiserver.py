@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -86,18 +86,22 @@ class ApiServer:
             return (
                 self._create(place, body)
                 if request.method == "POST"
-                else self._list(place, request.query.get("labelSelector", ""))
+                else self._list(place, request.query)
             )
         return self._one(request, place, body, matched["sub"])
 
-    def _list(self, place: tuple[str, str, str], selector: str) -> web.Response:
-        wanted = dict(pair.split("=") for pair in selector.split(",")) if selector else {}
+    def _list(self, place: tuple[str, str, str], query: Mapping[str, str]) -> web.Response:
+        wanted, fields = (
+            dict(pair.split("=") for pair in query[name].split(",")) if query.get(name) else {}
+            for name in ("labelSelector", "fieldSelector")
+        )
         items = [
             existing
             for (plural, namespace, _), existing in sorted(self.objects.items())
             if plural == place[0]
             and place[1] in ("", namespace)
             and wanted.items() <= existing["metadata"].get("labels", {}).items()
+            and all(_field(existing, path) == value for path, value in fields.items())
         ]
         return web.json_response({"kind": "List", "items": items})
 
@@ -142,6 +146,12 @@ class ApiServer:
         if sub == "status":
             after = {**existing, "metadata": dict(existing["metadata"]), "status": body["status"]}
         return web.json_response(self.put(place[0], after))
+
+
+def _field(body: Any, path: str) -> Any:
+    for name in path.split("."):
+        body = body.get(name, {})
+    return body
 
 
 def now(ahead_s: int = 0) -> str:

@@ -31,6 +31,8 @@ HEALTHY = {
     "ModeSettled": "True",
     "StoreFull": "False",
     "Encrypted": "True",
+    "Ready": "True",
+    "Stalled": "False",
 }
 
 
@@ -167,6 +169,11 @@ class Cluster:
 
     def wait_available(self, timeout_s: float) -> None:
         words = (f"dwcpcluster/{self.name}", "--for=condition=Available", self.where)
+        self.sandbox.wait(*words, timeout_s=timeout_s)
+
+    def wait_ready(self, timeout_s: float = 120.0) -> None:
+        """Wait as a user does, until the current spec is applied."""
+        words = (f"dwcpcluster/{self.name}", "--for=condition=Ready", self.where)
         self.sandbox.wait(*words, timeout_s=timeout_s)
 
     def wait_all_ready(self, timeout_s: float = 60.0) -> None:

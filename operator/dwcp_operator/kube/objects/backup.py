@@ -17,6 +17,7 @@ from dwcp_operator.kube.objects.names import (
     Subject,
 )
 from dwcp_operator.kube.objects.pod import PodSettings, container_security
+from dwcp_operator.kube.objects.probes import startup
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
@@ -192,11 +193,7 @@ def restore_pod(
     _add_store(body, source, read_only=True)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
-    container["readinessProbe"] = {
-        "httpGet": {"path": "/origin", "port": ORIGIN_PORT},
-        "periodSeconds": 1,
-        "failureThreshold": 2,
-    }
+    container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
     return body
 
 

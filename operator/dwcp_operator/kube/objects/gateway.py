@@ -17,6 +17,7 @@ from dwcp_operator.kube.objects.pod import (
     container_security,
     environment,
 )
+from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import GATEWAY_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway
@@ -27,7 +28,7 @@ PORT: Final = 2379
 """etcd's usual port, for both gRPC and JSON."""
 PROBES_PORT: Final = 2381
 CONTAINER: Final = "gateway"
-GRACE_PERIOD_S: Final = 10
+GRACE_PERIOD_S: Final = 15
 
 _DATA: Final = "/etc/dwcp"
 _TLS_DIRECTORY: Final = "/run/dwcp-tls"
@@ -80,14 +81,17 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     }
 
 
-def disruption_budget(subject: Subject) -> Object:
-    """The PodDisruptionBudget, which lets a drain evict one gateway at a time."""
+def disruption_budget(subject: Subject, replicas: int) -> Object:
+    """The PodDisruptionBudget, which lets a drain evict one gateway at a time.
+
+    With maxUnavailable, Kubernetes would post a Warning about Pods that outlive their Deployment.
+    """
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": subject.metadata(subject.gateway_name),
         "spec": {
-            "maxUnavailable": 1,
+            "minAvailable": replicas - 1,
             "selector": {"matchLabels": selector(subject)},
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
         },
@@ -182,9 +186,8 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
         ],
         "resources": with_defaults(wanted.resources, GATEWAY_REQUESTS),
         "securityContext": container_security(),
-        "startupProbe": _probe("/livez", period_s=1, failures=120),
-        "livenessProbe": _probe("/livez", period_s=10, failures=6),
-        "readinessProbe": _probe("/readyz", period_s=5, failures=2),
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        **probes("probes", PROBES_PORT, "/livez"),
         "volumeMounts": [
             {"name": "data", "mountPath": _DATA, "readOnly": True},
             {"name": "tls", "mountPath": _TLS_DIRECTORY, "readOnly": True},
@@ -208,12 +211,3 @@ def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
     if wanted.users is not None:
         arguments += ["--users", f"{_USERS['mountPath']}/users"]
     return arguments
-
-
-def _probe(path: str, *, period_s: int, failures: int) -> Object:
-    return {
-        "httpGet": {"path": path, "port": "probes"},
-        "periodSeconds": period_s,
-        "timeoutSeconds": min(5, 2 * period_s),
-        "failureThreshold": failures,
-    }

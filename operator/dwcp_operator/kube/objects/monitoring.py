@@ -142,17 +142,20 @@ def _alerts(subject: Subject) -> Iterator[Object]:
     need, where = quorum(n), f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
     pod = "{{ $labels.pod }}"
+    # Prometheus takes minutes to load changed rules, so the operator's figure comes first.
+    cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
+    needed = f"(max(dwcp_operator_votes_needed{{{cluster}}}) or vector({need}))"
     if not subject.cluster.spec.hibernate:
         yield _alert(
             "DWCPNoQuorum",
-            f"{votes} < {need}",
+            f"{votes} < {needed}",
             "1m",
             "critical",
             f"{where} accepts no writes: fewer than {need} of {n} members vote.",
         )
         yield _alert(
             "DWCPQuorumAtRisk",
-            f"{votes} == {need}",
+            f"{votes} == {need} < {n}",
             "10m",
             "warning",
             f"{where} stops accepting writes if one more member fails.",

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, RESTORED_LABEL, Object, Subject
 from dwcp_operator.kube.objects.node_limit import node_limit
+from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
 
 USER: Final = 65532
-GRACE_PERIOD_S: Final = 10
+GRACE_PERIOD_S: Final = 15
 CONTAINER: Final = "replica"
 SPEC_HASH: Final = "dwcp.dev/spec-hash"
 """Annotation: names the template that this Pod was made from."""
@@ -152,9 +153,7 @@ def _container(
         ],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
         "securityContext": container_security(),
-        "startupProbe": _probe(scheme, "/healthz", period_s=1, failures=120),
-        "livenessProbe": _probe(scheme, "/healthz", period_s=10, failures=6),
-        "readinessProbe": _probe(scheme, "/readyz", period_s=2, failures=2),
+        **probes("client", CLIENT_PORT, "/healthz", tls=scheme == "https"),
         "volumeMounts": mounts,
     }
 
@@ -200,15 +199,6 @@ def _tls(subject: Subject, member: str) -> list[str]:
         *("--client-tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--client-tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]
-
-
-def _probe(scheme: str, path: str, *, period_s: int, failures: int) -> Object:
-    return {
-        "httpGet": {"path": path, "port": "client", "scheme": scheme.upper()},
-        "periodSeconds": period_s,
-        "timeoutSeconds": min(5, 2 * period_s),
-        "failureThreshold": failures,
-    }
 
 
 def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]:

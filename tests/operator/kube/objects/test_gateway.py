@@ -90,7 +90,7 @@ def test_gateway_pods_are_restricted_and_probed_without_tls() -> None:
     assert {gateway[p]["httpGet"]["port"] for p in ("livenessProbe", "readinessProbe")} == {
         "probes"
     }
-    assert gateway["readinessProbe"]["httpGet"]["path"] == "/readyz"
+    assert gateway["readinessProbe"]["httpGet"]["path"] == "/readyz?kubelet=1"
 
 
 def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
@@ -102,7 +102,7 @@ def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
 
 
 def test_a_drain_takes_one_gateway_at_a_time() -> None:
-    assert build.disruption_budget(subject())["spec"]["maxUnavailable"] == 1
+    assert build.disruption_budget(subject(), 3)["spec"]["minAvailable"] == 2
     assert Gateway().replicas == 2
 
 

@@ -62,8 +62,8 @@ def test_every_query_is_about_this_cluster() -> None:
 @pytest.mark.parametrize("n", [4, 7, 10])
 def test_quorum_alerts_use_the_clusters_quorum_size(n: int) -> None:
     by_name = alerts(replicas=n)
-    assert by_name["DWCPNoQuorum"]["expr"].endswith(f"< {quorum(n)}")
-    assert by_name["DWCPQuorumAtRisk"]["expr"].endswith(f"== {quorum(n)}")
+    assert by_name["DWCPNoQuorum"]["expr"].endswith(f"or vector({quorum(n)}))")
+    assert by_name["DWCPQuorumAtRisk"]["expr"].endswith(f"== {quorum(n)} < {n}")
 
 
 def test_a_hibernated_cluster_has_no_quorum_alerts() -> None:

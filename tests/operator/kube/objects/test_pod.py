@@ -64,8 +64,10 @@ def test_a_member_that_has_its_genesis_is_given_no_token() -> None:
 def test_liveness_probes_healthz_and_readiness_probes_readyz() -> None:
     inner = container(pod_of())
     assert inner["livenessProbe"]["httpGet"]["path"] == "/healthz"
-    assert inner["startupProbe"]["httpGet"]["path"] == "/healthz"
-    assert inner["readinessProbe"]["httpGet"]["path"] == "/readyz"
+    assert inner["startupProbe"]["exec"]["command"][-1].endswith(
+        "://localhost:7420/readyz?kubelet=1"
+    )
+    assert inner["readinessProbe"]["httpGet"]["path"] == "/readyz?kubelet=1"
     ports = {p["name"] for p in inner["ports"]}
     assert inner["readinessProbe"]["httpGet"]["port"] in ports
 
@@ -178,7 +180,8 @@ def test_the_client_port_speaks_tls_by_default() -> None:
     def of(**spec: Any) -> tuple[list[str], str, list[str]]:
         body = pod_of(**spec)
         replica = container(body)
-        schemes = {replica[p]["httpGet"].get("scheme", "HTTP") for p in PROBES}
+        schemes = {replica[p]["httpGet"].get("scheme", "HTTP") for p in PROBES[1:]}
+        schemes.add(replica["startupProbe"]["exec"]["command"][-1].partition(":")[0].upper())
         (scheme,) = schemes
         return replica["args"], scheme, [v["name"] for v in body["spec"]["volumes"]]
 

@@ -1,0 +1,163 @@
+"""Why a Pod does not run, as far as Kubernetes knows.
+
+Most causes are in the Pod's status. Those of volumes are only in Events, which are read for Pods
+that have been pending for a while. The texts have no counts or times, so that they stay the same
+from one attempt to the next, and can be grouped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from dwcp_operator.kube.api import CLAIM, POD, ApiError, Kind, KubeApi
+from dwcp_operator.kube.objects import gateway
+from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.plan.observation import Cause, CauseReason
+
+EVENT: Final = Kind("v1", "Event")
+PENDING_S_MIN: Final = 5
+PROVISIONING_S_MAX: Final = 45
+SHORT_RUN_S: Final = 600
+"""A kubelet, too, forgets earlier crashes of a container that has run for this long."""
+DETAIL_LENGTH_MAX: Final = 400
+
+_IMAGE: Final = frozenset(
+    {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"}
+    | {"ImageInspectError", "RegistryUnavailable", "SignatureValidationFailed"}
+)
+_NORMAL: Final = frozenset({None, "ContainerCreating", "PodInitializing", "CrashLoopBackOff"})
+_MOUNT: Final = frozenset({"FailedMount", "FailedAttachVolume", "FailedMapVolume"})
+_BACK_OFF: Final = re.compile(r'^Back-off pulling image "[^"]*"(: ErrImagePull)?:? ?')
+
+
+async def read_causes(api: KubeApi, snapshot: Snapshot, *, gateways: bool) -> dict[str, Cause]:
+    """Why a cluster's Pods do not run, by their names. Raises ApiError."""
+    subject = snapshot.subject
+    pods = [one for (kind, _), one in snapshot.objects.items() if kind == POD.kind]
+    if gateways:
+        pods += await api.list(POD, subject.namespace, gateway.selector(subject))
+    causes = {}
+    for pod in pods:
+        name = pod["metadata"]["name"]
+        if cause := await cause_of(api, pod, snapshot.find(CLAIM, subject.claim(name))):
+            causes[name] = cause
+    return causes
+
+
+async def cause_of(api: KubeApi, pod: Object, claim: Object | None = None) -> Cause | None:
+    """Why the Pod is not ready. None if it is, or may just need more time. `claim` is its data."""
+    status = pod.get("status", {})
+    if "deletionTimestamp" in pod["metadata"] or _condition(pod, "Ready").get("status") == "True":
+        return None
+    if (cause := next(_of_containers(pod), None)) is not None:
+        return cause
+    if status.get("phase") != "Pending":
+        return None
+    scheduled = _condition(pod, "PodScheduled")
+    refusal = scheduled.get("message", "") if scheduled.get("status") == "False" else ""
+    if not refusal and age_s(pod) < PENDING_S_MIN:
+        return None
+    if claim is not None and claim.get("status", {}).get("phase") == "Pending":
+        warning = await _last_warning(api, claim)
+        if warning or "unbound" in refusal:
+            return _unbound(claim, warning.get("message") or refusal)
+    if refusal:
+        detail = _detail(refusal.partition(" preemption:")[0])
+        return Cause(CauseReason.UNSCHEDULABLE, f"no node can run the Pod: {detail}")
+    if _condition(pod, "PodReadyToStartContainers").get("status") == "True":
+        return None  # its volumes are mounted, whatever happened before
+    warning = await _last_warning(api, pod)
+    if warning.get("reason") in _MOUNT:
+        detail = _detail(warning["message"])
+        return Cause(CauseReason.MOUNT, f"a volume cannot be mounted: {detail}")
+    if warning.get("reason") == "FailedCreatePodSandBox":
+        return Cause(CauseReason.CONTAINER, f"the Pod cannot start: {_detail(warning['message'])}")
+    return None
+
+
+def is_being_provisioned(claim: Object) -> bool:
+    """True for a new claim whose volume is being created without waiting for a Pod."""
+    marks = claim["metadata"].get("annotations") or {}
+    is_pending = claim.get("status", {}).get("phase") == "Pending"
+    has_begun = "volume.kubernetes.io/storage-provisioner" in marks
+    return is_pending and has_begun and age_s(claim) < PROVISIONING_S_MAX
+
+
+def age_s(resource: Mapping[str, Any]) -> float:
+    """The age of an object. A timestamp from the future counts as old, so that no wait hangs."""
+    created = resource["metadata"].get("creationTimestamp")
+    age = datetime.now(UTC) - datetime.fromisoformat(created or "2000-01-01T00:00:00Z")
+    return abs(age.total_seconds())
+
+
+def _of_containers(pod: Object) -> Iterator[Cause]:
+    status, spec = pod.get("status", {}), pod.get("spec", {})
+    containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
+    images = {container["name"]: container.get("image") for container in containers}
+    for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        name, waiting = one.get("name"), one.get("state", {}).get("waiting", {})
+        reason, detail = waiting.get("reason"), _detail(waiting.get("message", ""))
+        if reason in _IMAGE:
+            advice = "check its name and the pull secrets"
+            text = f"cannot get the image {images.get(name)} ({detail or reason}): {advice}"
+            yield Cause(CauseReason.IMAGE, text)
+        elif reason not in _NORMAL:
+            text = f"the container {name} cannot start: {reason}: {detail}"
+            yield Cause(CauseReason.CONTAINER, text)
+        elif not one.get("started") and not one.get("ready"):
+            yield from _of_exit(one)
+
+
+def _of_exit(container: Object) -> Iterator[Cause]:
+    """Why a container has ended, if it has not finished starting since."""
+    name, state = container.get("name"), container.get("state", {})
+    ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
+    if not ended:
+        return
+    backs_off = state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
+    if ended.get("reason") == "OOMKilled":
+        text = f"the container {name} ran out of memory: raise its memory limit"
+        yield Cause(CauseReason.MEMORY, text)
+    elif backs_off or (container.get("restartCount", 0) >= 2 and _run_s(ended) < SHORT_RUN_S):
+        last_line = _detail((ended.get("message") or "").strip().rpartition("\n")[2])
+        why = last_line or "see `kubectl logs --previous`"
+        text = f"the container {name} keeps ending with exit code {ended.get('exitCode')}: {why}"
+        yield Cause(CauseReason.CRASH, text)
+
+
+def _run_s(ended: Object) -> float:
+    if not ended.get("startedAt") or not ended.get("finishedAt"):
+        return 0
+    began, end = (datetime.fromisoformat(ended[key]) for key in ("startedAt", "finishedAt"))
+    return (end - began).total_seconds()
+
+
+def _unbound(claim: Object, why: str) -> Cause:
+    name = claim["spec"].get("storageClassName")
+    which = f"the StorageClass {name}" if name else "that there is a default StorageClass"
+    text = f"the claim {claim['metadata']['name']} gets no volume ({_detail(why)}): check {which}"
+    return Cause(CauseReason.UNBOUND, text)
+
+
+async def _last_warning(api: KubeApi, resource: Object) -> Object:
+    """The newest Warning about an object. Empty if there is none, or if Events cannot be read."""
+    metadata = resource["metadata"]
+    fields = {"involvedObject.uid": metadata["uid"], "type": "Warning"}
+    events: list[Object] = []
+    with suppress(ApiError):
+        events = await api.list(EVENT, metadata["namespace"], fields=fields)
+    return max(events, key=lambda e: e.get("lastTimestamp") or e.get("eventTime") or "", default={})
+
+
+def _condition(pod: Object, kind: str) -> Object:
+    conditions: list[Object] = pod.get("status", {}).get("conditions") or []
+    return next((c for c in conditions if c["type"] == kind), {})
+
+
+def _detail(message: str) -> str:
+    return _BACK_OFF.sub("", message).rstrip(". ")[:DETAIL_LENGTH_MAX]

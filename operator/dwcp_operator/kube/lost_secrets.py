@@ -1,0 +1,179 @@
+"""Finds Secrets that are missing or damaged, repairs those that can be derived, reports the rest.
+
+The operator may not watch Secrets, so it asks for each by name. The Secrets that clients mount are
+repaired when they are published (platform.py), and the gateways' certificates when they are renewed
+(gateways.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from dwcp_gateway.auth.user_file import BadUsersError, read_users
+from dwcp_operator.errors import StoreError
+from dwcp_operator.kube import credentials
+from dwcp_operator.kube.api import CERTIFICATE, POD, SECRET, KubeApi
+from dwcp_operator.kube.causes import age_s
+from dwcp_operator.kube.objects import secrets
+from dwcp_operator.kube.objects.gateway import clients
+from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.pod import mounts_token
+from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.writer import Writer
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.event_reasons import EventReason
+
+ISSUING_S_MAX: Final = 45
+"""The time for cert-manager to write the Secret of a new Certificate."""
+TLS_KEYS: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
+
+
+async def have_changed(api: KubeApi, snapshot: Snapshot) -> bool:
+    """Whether a Secret of the snapshot was changed or deleted since. Raises ApiError."""
+    ours = {name: one for (kind, name), one in snapshot.objects.items() if kind == SECRET.kind}
+    known = {**ours, **snapshot.given}
+    now = await asyncio.gather(*(api.get(SECRET, snapshot.subject.namespace, n) for n in known))
+    return [_version(one) for one in now] != [_version(one) for one in known.values()]
+
+
+def _version(secret: Object | None) -> str | None:
+    return None if secret is None else str(secret["metadata"]["resourceVersion"])
+
+
+# --- reports -------------------------------------------------------------------------------------
+
+
+def concerns(snapshot: Snapshot, *, begun: bool) -> Iterator[Concern]:
+    """The Secrets that only the user can bring back. `begun`: the keys were in use."""
+    for message in (*(_admin_problem(snapshot) if begun else ()), *_given_problems(snapshot)):
+        yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
+
+
+def _admin_problem(snapshot: Snapshot) -> Iterator[str]:
+    try:
+        credentials.admin_of(credentials.admin_secret(snapshot))
+    except StoreError as error:
+        yield (
+            f"{error}. Until then, members, clients and settings cannot change, and no backup is "
+            "taken. If you have no copy, see docs/how-to/kubernetes.md#if-a-secret-is-lost"
+        )
+
+
+def _given_problems(snapshot: Snapshot) -> Iterator[str]:
+    subject, gateway = snapshot.subject, snapshot.subject.cluster.spec.gateway
+    problem = members_tls_problem(snapshot)
+    if problem and not is_being_issued(snapshot, subject.name):
+        yield f"{problem}. Until then, no member can start"
+    if gateway is None:
+        return
+    until = "Until then, no gateway can start"
+    problem = _tls_problem(snapshot, gateway.tls.secret_name, "spec.gateway.tls")
+    if problem and not is_being_issued(snapshot, subject.gateway_name):
+        yield f"{problem}. {until}"
+    if gateway.users is not None:
+        name, field = gateway.users.secret_name, "spec.gateway.users"
+        try:
+            text = credentials.given_secret(snapshot, name, field, ("users",))["users"]
+            read_users(text.decode(errors="replace"), clients(subject, gateway))
+        except StoreError as error:
+            yield f"{error}. {until}"
+        except BadUsersError as error:
+            yield f"the Secret {name}, which {field} names, is damaged: {error}. {until}"
+
+
+def is_being_issued(snapshot: Snapshot, certificate: str) -> bool:
+    """True while cert-manager may still be working on the Certificate with this name."""
+    asked = snapshot.find(CERTIFICATE, certificate)
+    spec = snapshot.subject.cluster.spec
+    is_members = certificate == snapshot.subject.name
+    tls = spec.tls if is_members or spec.gateway is None else spec.gateway.tls
+    if tls is None or tls.issuer is None:
+        return False
+    if asked is None:  # it is created in the round that first sees this spec
+        return snapshot.status is None or snapshot.status.observed_generation < snapshot.generation
+    return age_s(asked) < ISSUING_S_MAX
+
+
+def members_tls_problem(snapshot: Snapshot) -> str | None:
+    """Why a member could not start with the Secret that spec.tls names."""
+    return _tls_problem(snapshot, snapshot.subject.tls_secret, "spec.tls")
+
+
+def _tls_problem(snapshot: Snapshot, name: str | None, field: str) -> str | None:
+    if name is None:
+        return None
+    try:
+        data = credentials.given_secret(snapshot, name, field, TLS_KEYS)
+        x509.load_pem_x509_certificates(data[secrets.AUTHORITY])
+        certificate = x509.load_pem_x509_certificates(data[secrets.CERTIFICATE])[0]
+        pem = data[secrets.PRIVATE_KEY]
+        key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)  # never used
+        if key.public_key() == certificate.public_key():
+            return None
+    except StoreError as error:
+        return str(error)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        pass
+    return (
+        f"the Secret {name}, which {field} names, is damaged: tls.crt, tls.key and ca.crt must be "
+        "a certificate, its key and its authority, in PEM"
+    )
+
+
+# --- repairs -------------------------------------------------------------------------------------
+
+
+async def restore_client_keys(
+    writer: Writer, snapshot: Snapshot, named: Mapping[str, bytes]
+) -> list[Object]:
+    """Restore lost keys from the Secrets that clients mount, and return the new Secrets.
+
+    `named` are the public keys in force. No other key is taken over: whoever may write a mounted
+    Secret could otherwise choose a client's key. Raises ActionError.
+    """
+    subject, held = snapshot.subject, credentials.client_keys(snapshot)
+    copies = {
+        name: key
+        for name, key in credentials.mounted_keys(snapshot).items()
+        if key.signer.public_key == named.get(name)
+    }
+    bodies = []
+    if not credentials.has_initial_keys(snapshot):
+        keys = {**held, **copies}
+        # With a key missing, an immutable Secret would be in the way of the user's copy.
+        if keys.keys() >= named.keys() & {*subject.cluster.spec.clients}:
+            seeds = {name: key.signer.seed for name, key in keys.items()}
+            asked = {k: v for key in keys.values() for k, v in key.requested.items()}
+            bodies.append(_with_annotations(secrets.client_keys(subject, seeds), asked))
+            held = {**keys, **held}
+    for name, copy in copies.items():
+        is_held = name in held and held[name].signer.public_key == copy.signer.public_key
+        if not is_held and credentials.own_key(snapshot, name) is None:
+            body = secrets.client_key(subject, name, copy.signer.seed)
+            bodies.append(_with_annotations(body, copy.requested))
+    for body in bodies:
+        if (damaged := snapshot.find(SECRET, body["metadata"]["name"])) is not None:
+            await writer.delete(damaged)
+    return [await writer.create(body) for body in bodies]
+
+
+def _with_annotations(secret: Object, rotations: Mapping[str, str]) -> Object:
+    """The resource's annotations may ask for a newer key than the one that is restored."""
+    return {**secret, "metadata": {**secret["metadata"], "annotations": {**rotations}}}
+
+
+def lost_tokens(snapshot: Snapshot) -> Iterator[tuple[str, Object]]:
+    """The members and Pods that mount a token which is missing or empty."""
+    for member in snapshot.subject.everyone:
+        pod = snapshot.find(POD, member)
+        token = snapshot.find(SECRET, snapshot.subject.token_secret(member))
+        is_there = token is not None and secrets.data_of(token).get(secrets.TOKEN, b"").strip()
+        is_mounted = pod and mounts_token(pod) and "deletionTimestamp" not in pod["metadata"]
+        if pod is not None and is_mounted and not is_there:
+            yield member, pod

@@ -1,0 +1,148 @@
+"""One cluster from creation to deletion: no Warning without a fault, and each fault by its name."""
+
+from __future__ import annotations
+
+import base64
+import json
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from support.kube import backups
+from support.kube.product import ROOT, Cluster, Make
+from support.sandbox.cluster import Sandbox
+
+pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+
+CHART = ROOT / "charts" / "dwcp-cluster"
+REPORTED_S_MAX = 60
+
+
+def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
+    """All Warning events in the namespace, ours and those of Kubernetes, by UID and count."""
+    events = sandbox.get("events", f"--namespace={namespace}", "--field-selector=type=Warning")
+    return {
+        f"{e['metadata']['uid']} {e.get('count')}": (
+            f"{e['involvedObject']['kind']} {e['involvedObject']['name']}: {e['reason']}: "
+            f"{e.get('message')}"
+        )
+        for e in events["items"]
+    }
+
+
+@pytest.fixture(scope="module")
+def cluster(sandbox: Sandbox, namespace: str) -> Cluster:
+    """Helm waits for the cluster with kstatus, as Flux does."""
+    sandbox.recycle_volumes()
+    cluster = Cluster(sandbox, namespace, "source")
+    values = ("--set=upgrade.settleTime=0s", "--set=gateway.replicas=2", "--wait", "--timeout=110s")
+    sandbox.helm("install", cluster.name, CHART, cluster.where, *values)
+    return cluster
+
+
+@pytest.fixture
+def no_warning(cluster: Cluster) -> Iterator[None]:
+    before = warnings(cluster.sandbox, cluster.namespace)
+    yield
+    after = warnings(cluster.sandbox, cluster.namespace)
+    assert not "\n".join(text for key, text in after.items() if key not in before)
+
+
+def wait_for(cluster: Cluster, missing: Callable[[dict[str, Any]], object]) -> None:
+    """Wait until the status shows a change that an annotation has asked for, and it is complete."""
+    cluster.sandbox.wait_until(lambda: "the change" if missing(cluster.status()) else "", 120)
+    cluster.wait_ready()
+
+
+def test_helm_waits_until_the_cluster_is_ready_and_nothing_warns(cluster: Cluster) -> None:
+    status = cluster.status()
+    assert (status["ready"], status["gateway"]["ready"]) == ("4/4", 2)
+    assert not "\n".join(warnings(cluster.sandbox, cluster.namespace).values())
+
+
+@pytest.mark.usefixtures("no_warning")
+def test_scaling_causes_no_warning(cluster: Cluster) -> None:
+    for replicas in (7, 4):
+        cluster.scale(replicas)
+        cluster.wait_ready()
+        assert cluster.status()["ready"] == f"{replicas}/{replicas}"
+
+
+@pytest.mark.usefixtures("no_warning")
+def test_an_update_causes_no_warning(cluster: Cluster, image: str) -> None:
+    cluster.patch(image=image)
+    cluster.wait_ready()
+    assert cluster.status()["upgrade"]["updated"] == 4
+
+
+@pytest.mark.usefixtures("no_warning")
+def test_other_planned_work_causes_no_warning(cluster: Cluster) -> None:
+    sandbox, before = cluster.sandbox, cluster.status()
+    cluster.annotate(f"dwcp.dev/hand-over={before['epoch']}/{before['view']}")
+    wait_for(cluster, lambda status: status.get("primary") in (None, before["primary"]))
+    cluster.patch(mode="Internet")
+    cluster.wait_ready()
+    assert cluster.status()["mode"] == "Internet"
+    epoch = cluster.status()["epoch"]
+    cluster.annotate("dwcp.dev/rotate-keys=1", "dwcp.dev/rotate-admin-key=1")
+    wait_for(cluster, lambda status: status["membership"]["epoch"] < epoch + 5)
+    backups.claim(sandbox, cluster.namespace)
+    backups.take(sandbox, cluster.namespace, "once")
+    sandbox.wait("dwcpbackup/once", "--for=condition=Ready", cluster.where, timeout_s=60)
+    for hibernate, ready in ((True, "0/4"), (False, "4/4")):
+        cluster.patch(hibernate=hibernate)
+        cluster.wait_ready()
+        assert cluster.status()["ready"] == ready
+
+
+def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Cluster) -> None:
+    sandbox, tag = cluster.sandbox, cluster.status()["clusterId"][:8]
+    admin = sandbox.get("secret", f"source-{tag}-admin", cluster.where)
+    derived = [f"source-{tag}-clients", "source-gateway-tls"]
+    keys = sandbox.get("secret", derived[0], cluster.where)["data"]
+    sandbox.kubectl("delete", "secret", admin["metadata"]["name"], *derived, cluster.where)
+    began = time.monotonic()
+    cluster.wait_condition("Ready", "SecretMissing", REPORTED_S_MAX)
+    assert f"source-{tag}-admin" in cluster.condition("Degraded")["message"]
+    assert cluster.condition("Available")["status"] == "True"
+    assert sandbox.get("secret", *derived, cluster.where)["items"][0]["data"] == keys
+    assert time.monotonic() - began < REPORTED_S_MAX
+    assert "SecretMissing" in str(warnings(sandbox, cluster.namespace))
+
+    emptied = json.dumps({"data": {"client.key": base64.b64encode(b"x").decode()}})
+    sandbox.kubectl("patch", "secret", "source-client", f"--patch={emptied}", cluster.where)
+    kept = {key: admin["metadata"][key] for key in ("name", "namespace", "labels", "annotations")}
+    sandbox.apply({**admin, "metadata": kept})
+    cluster.wait_ready(REPORTED_S_MAX)
+    mounted = sandbox.get("secret", "source-client", cluster.where)["data"]
+    assert mounted["client.key"] in keys.values()
+
+
+@pytest.mark.usefixtures("no_warning")
+def test_deletion_causes_no_warning(cluster: Cluster) -> None:
+    sandbox = cluster.sandbox
+    sandbox.helm("uninstall", cluster.name, cluster.where, "--wait")
+    sandbox.wait_until(lambda: "no Pods" if sandbox.get("pods", cluster.where)["items"] else "", 60)
+
+
+@pytest.mark.faults
+def test_a_creation_that_is_stuck_names_its_cause_and_warns(make: Make, sandbox: Sandbox) -> None:
+    one: dict[str, Any] = {"trust": "Crash", "replicas": 1}
+    stuck = [
+        (make("typo", image="localhost/dwcp:typo"), "ImageUnavailable", "typo-2 and typo-3: "),
+        (make("large", resources={"requests": {"cpu": "999"}}, **one), "Unschedulable", "cpu"),
+        (make("class", storage={"storageClassName": "no"}, **one), "VolumeUnbound", "not found"),
+        (make("mount", tls={"secretName": "no"}, **one), "VolumeNotMounted", '"no" not found'),
+        (make("small", resources={"limits": {"memory": "24Mi"}}, **one), "OutOfMemory", "limit"),
+    ]
+    for cluster, reason, detail in stuck:
+
+        def missing(cluster: Cluster = cluster, words: tuple[str, str] = (reason, detail)) -> str:
+            ready, events = cluster.condition("Ready"), str(warnings(sandbox, cluster.namespace))
+            is_named = ready.get("reason") == words[0] and words[1] in ready["message"]
+            return "" if is_named and f"Degraded: {words[0]}" in events else f"{words}: {ready}"
+
+        sandbox.wait_until(missing, 60)
+    sandbox.kubectl("delete", "dwcpcluster", "--all", stuck[0][0].where)

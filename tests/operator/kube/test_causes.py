@@ -1,0 +1,97 @@
+"""Why a Pod does not run, from statuses and Events as Kubernetes writes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import aiohttp
+
+from dwcp_operator.kube.causes import cause_of
+from support.kube.apiserver import Object, now, serving
+from support.kube.genesis_setup import published, reconciler
+from support.kube.rounds import condition, rounds
+from support.kube.subjects import UID, resource
+
+OLD = {"name": "p", "namespace": "shop", "uid": "p", "creationTimestamp": now(-60)}
+KILLED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
+FAILED = {"terminated": {"exitCode": 2, "message": "Traceback\nno such option"}}
+
+
+def container(key: str = "containerStatuses", **fields: Any) -> Object:
+    return {"phase": "Pending", key: [{"name": "replica", **fields}]}
+
+
+def waiting(reason: str, message: str = "", **fields: Any) -> Object:
+    return container(state={"waiting": {"reason": reason, "message": message}}, **fields)
+
+
+def unscheduled(message: str) -> Object:
+    refused = {"type": "PodScheduled", "status": "False", "message": message}
+    return {"phase": "Pending", "conditions": [refused]}
+
+
+def warning(uid: str, reason: str, message: str) -> Object:
+    metadata = {"name": uid, "namespace": "shop"}
+    about = {"involvedObject": {"uid": uid}, "type": "Warning"}
+    return {"metadata": metadata, **about, "reason": reason, "message": message}
+
+
+async def test_each_cause_is_named_and_a_pod_that_only_starts_has_none() -> None:
+    backing_off = 'Back-off pulling image "x": ErrImagePull: denied'
+    cases = [
+        (waiting("ContainerCreating"), "None"),
+        (container(restartCount=1, lastState=FAILED), "None"),
+        (container(restartCount=9, lastState=KILLED, started=True), "None"),
+        (waiting("ErrImagePull", "denied"), "cannot get the image None (denied)"),
+        (waiting("ImagePullBackOff", backing_off), "cannot get the image None (denied)"),
+        (waiting("InvalidImageName", key="initContainerStatuses"), "ImageUnavailable"),
+        (waiting("CreateContainerConfigError", 'secret "s" not found'), 'secret "s" not found'),
+        (waiting("CrashLoopBackOff", lastState=KILLED), "OutOfMemory"),
+        (waiting("CrashLoopBackOff", lastState=FAILED), "exit code 2: no such option"),
+        (container(restartCount=2, lastState=FAILED), "CrashLoop"),
+        (unscheduled("1 Insufficient cpu. preemption: no"), "Pod: 1 Insufficient cpu'"),
+    ]
+    async with serving() as (server, api):
+        for status, expected in cases:
+            assert expected in repr(await cause_of(api, {"metadata": OLD, "status": status}))
+        server.put("events", warning("p", "FailedMount", "no such Secret"))
+        pod = {"metadata": OLD, "status": waiting("ContainerCreating")}
+        assert "mounted: no such Secret" in repr(await cause_of(api, pod))
+        pod["status"]["conditions"] = [{"type": "PodReadyToStartContainers", "status": "True"}]
+        assert await cause_of(api, pod) is None, "the Event is out of date"
+
+
+async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_none() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource(storage={"storageClassName": "fast"}))
+        loop = reconciler(api, http)
+        await rounds(loop, 2)
+        claims = [v for k, v in server.objects.items() if k[0] == "persistentvolumeclaims"]
+        for claim in claims:
+            claim["status"] = {"phase": "Pending"}
+            claim["metadata"]["annotations"] |= {"volume.kubernetes.io/storage-provisioner": "x"}
+        await rounds(loop, 1)
+        assert not server.names("pods"), "the scheduler would warn about them"
+        for claim in claims:
+            claim["metadata"]["creationTimestamp"] = now(-60)
+            server.put("events", warning(claim["metadata"]["uid"], "ProvisioningFailed", "full"))
+        await rounds(loop, 1)
+        for name in server.names("pods"):
+            server.objects["pods", "shop", name]["status"] = unscheduled("unbound claims")
+        await rounds(loop, 1)
+        assert condition(server, "Progressing")["message"] == (
+            f"demo-0, demo-1, demo-2 and demo-3: the claim <member>-{UID[:8]} gets no volume "
+            "(full): check the StorageClass fast"
+        )
+        assert condition(server, "Ready")["reason"] == "VolumeUnbound"
+
+
+async def test_the_status_names_the_cause_of_a_gateway() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        await published(server, api)
+        server.put("dwcpclusters", resource(clients=["app", "batch"], gateway={}))
+        for name in ("demo-gateway-a-b", "demo-gateway-a-c"):
+            metadata = {**OLD, "name": name, "labels": {"dwcp.dev/gateway": "demo"}}
+            server.put("pods", {"metadata": metadata, "status": container(lastState=KILLED)})
+        await rounds(reconciler(api, http), 1)
+        assert condition(server, "Degraded")["message"].count("demo-gateway: the container") == 1

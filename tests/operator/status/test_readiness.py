@@ -1,0 +1,236 @@
+"""Ready, Stalled and the Warning events, over sequences of observations."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from dwcp_operator.plan.observation import (
+    Cause,
+    CauseReason,
+    Desired,
+    GenesisHeld,
+    MemberObserved,
+    Observed,
+    RequestResult,
+    Volume,
+)
+from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
+from dwcp_operator.resource import crds
+from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.status.cluster_status import cluster_status
+from dwcp_operator.status.conditions import situation
+from dwcp_operator.status.grouping import grouped
+from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.transitions import transitions
+from dwcp_operator.status.warning_events import Warnings, votes_needed
+from support.kube.reports import healthy_report
+from support.sandbox.host import packages
+
+NAMES = tuple(f"demo-{i}" for i in range(4))
+NOW = "2026-01-01T00:00:00Z"
+GENESIS = GenesisHeld(b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True)
+VOTES = MemberObserved(
+    name="", volume=Volume.PRESENT, running=True, report=healthy_report(seen_at=NOW)
+)
+SILENT = replace(VOTES, report=None)
+STOPPED = replace(SILENT, running=False)
+NO_IMAGE = replace(SILENT, cause=Cause(CauseReason.IMAGE, "cannot get the image"))
+
+
+class Story:
+    """One cluster's statuses, and the warnings so far."""
+
+    def __init__(self) -> None:
+        self.desired = Desired(cluster="demo", members=NAMES)
+        self.generation = 1
+        self.status: ClusterStatus | None = None
+        self.warnings: list[str] = []
+        self._now_s = 0.0
+        self._readiness, self._events = Readiness(), Warnings()
+
+    def see(
+        self,
+        *unusual: MemberObserved,
+        step: Step | None = None,
+        for_s: float = 1,
+        begun: bool = True,
+        failure: str = "",
+    ) -> str:
+        """Observe these members, and others that vote. Returns the verdict of kstatus."""
+        states = (*unusual, *[VOTES] * (4 - len(unusual)))
+        members = tuple(replace(m, name=name) for name, m in zip(NAMES, states, strict=True))
+        genesis = GENESIS if begun else None
+        observed = Observed(keys=True, genesis=genesis, members=members, request=RequestResult())
+        steps = (step,) if step else (WaitFor(WaitReason.START, NAMES),) * bool(unusual)
+        seen = situation(self.desired, observed, steps)
+        for passed_s in (0, for_s):
+            self._now_s += passed_s
+            before = self.status
+            after = cluster_status(
+                seen, generation=self.generation, cluster_id=None, before=before, now=NOW
+            )
+            self.status = self._readiness.added(
+                before, after, now=NOW, monotonic_s=self._now_s, deadline_s=300, failure=failure
+            )
+            events = (*transitions(before, after), *self._events.due(after, self._now_s))
+            self.warnings += [event.reason for event in events if event.kind == "Warning"]
+        assert self.status is not None
+        true = {c.type for c in self.status.conditions if c.status == "True"}
+        return "Failed" if "Stalled" in true else "Current" if "Ready" in true else "InProgress"
+
+    def ready(self) -> str:
+        assert self.status is not None
+        return next(f"{c.reason}: {c.message}" for c in self.status.conditions if c.type == "Ready")
+
+
+def running() -> Story:
+    story = Story()
+    assert story.see() == "Current"
+    return story
+
+
+def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
+    story = Story()
+    assert story.see(*[STOPPED] * 4, begun=False, for_s=60) == "InProgress"
+    for _ in range(2):
+        for missing in (4, 2, 1):
+            assert story.see(*[SILENT] * missing, for_s=60) == "InProgress"
+            assert story.status is not None
+            assert votes_needed(story.status) == 0
+        assert story.see() == "Current"
+        story.desired = replace(story.desired, hibernate=True)
+        assert story.see(*[STOPPED] * 4, for_s=999) == "Current"
+        story.desired = replace(story.desired, hibernate=False)
+    assert story.warnings == []
+
+
+def test_a_start_that_takes_too_long_warns_and_stalls() -> None:
+    story = Story()
+    story.see(*[SILENT] * 4, begun=False)
+    assert story.see(*[replace(SILENT, unready_for_ms=300_000)] * 2, for_s=300) == "Failed"
+    assert {*story.warnings} == {"MemberNotReady", "QuorumAtRisk", "Unavailable", "Degraded"}
+    assert story.status is not None
+    assert votes_needed(story.status) == 3
+
+
+def test_a_member_that_never_starts_does_not_hide_a_lost_quorum() -> None:
+    story = Story()
+    story.see(*[SILENT] * 4, begun=False)
+    story.see(SILENT)
+    story.see(SILENT, STOPPED)
+    assert "Unavailable" in story.warnings
+
+
+def test_a_planned_restart_causes_no_warning_but_a_second_missing_member_does() -> None:
+    story = running()
+    assert story.see(step=RollMember("demo-0")) == "InProgress"
+    for state in (STOPPED, SILENT):
+        assert story.see(state, for_s=60) == "InProgress"
+    assert story.see() == "Current"
+    story.see(replace(STOPPED, evicted=True))
+    story.see(SILENT, for_s=60)
+    assert story.warnings == []
+    story.see(SILENT, STOPPED)
+    assert "Unavailable" in story.warnings
+
+
+def test_a_slow_answer_changes_nothing_but_a_lasting_silence_is_reported_once() -> None:
+    story = running()
+    for _ in range(5):
+        assert (story.see(SILENT, for_s=5), story.see()) == ("Current", "Current")
+    assert story.warnings == []
+    for _ in range(2):
+        assert story.see(SILENT, for_s=10) == "InProgress"
+    assert story.warnings == ["MemberNotReady", "QuorumAtRisk", "Degraded"]
+
+
+def test_a_member_that_stops_is_reported_at_once() -> None:
+    story = running()
+    assert story.see(STOPPED, for_s=0) == "InProgress"
+    assert "MemberNotReady" in story.warnings
+
+
+def test_a_lasting_suspicion_of_f_plus_one_members_is_reported_once() -> None:
+    story = running()
+    witness = replace(VOTES, report=healthy_report(seen_at=NOW, suspects={"demo-3": "lagging"}))
+    for for_s, warnings in ((5, []), (30, ["MemberSuspected"]), (30, ["MemberSuspected"])):
+        story.see(witness, witness, for_s=for_s)
+        assert story.warnings == warnings
+
+
+def test_a_cause_is_named_at_once_and_a_new_spec_gets_new_time() -> None:
+    story = Story()
+    assert story.see(*[NO_IMAGE] * 3, SILENT, begun=False, for_s=0) == "InProgress"
+    assert story.ready() == "ImageUnavailable: demo-0, demo-1 and demo-2: cannot get the image"
+    assert story.warnings == ["Degraded"]
+    assert story.see(*[NO_IMAGE] * 4, begun=False, for_s=300) == "Failed"
+    story.generation += 1
+    assert story.see(*[NO_IMAGE] * 4, begun=False) == "InProgress"
+
+
+def test_a_failed_update_stalls_at_once_with_its_cause() -> None:
+    story = running()
+    assert story.see(NO_IMAGE, step=ReportRollFailed("demo-0", "abc"), for_s=0) == "Failed"
+    assert story.ready().startswith("RollFailed: demo-0: cannot get the image; ")
+
+
+def test_a_new_generation_is_ready_only_when_it_is_applied() -> None:
+    story = running()
+    assert story.see(failure="Service: conflict") == "Current"
+    story.generation += 1
+    assert story.see(failure="Service: refused") == "InProgress"
+    assert story.see(SILENT) == "InProgress"
+    story.desired = replace(story.desired, paused=True)
+    assert story.see(for_s=999) == "InProgress"
+    for schema in (crds.schema(), crds.backup_schema()):
+        assert schema["properties"]["status"]["default"] == {"observedGeneration": -1}
+
+
+def test_messages_that_differ_only_in_their_member_are_grouped() -> None:
+    refused = [f'StartMember c-{i}: pods "c-{i}" is forbidden' for i in (10, 1, 2)]
+    assert grouped("c", [*refused, "c-1 is mute", "Service: taken", "Service: taken"]) == (
+        'c-1, c-2 and c-10: StartMember: pods "<member>" is forbidden; c-1 is mute; Service: taken'
+    )
+
+
+def lua(value: Any) -> str:
+    if isinstance(value, dict):
+        return "{" + ",".join(f"[{lua(k)}]={lua(v)}" for k, v in value.items()) + "}"
+    return "{" + ",".join(map(lua, value)) + "}" if isinstance(value, list) else json.dumps(value)
+
+
+@pytest.mark.programs
+def test_the_health_check_for_argo_cd_agrees_with_the_conditions() -> None:
+    if shutil.which("lua5.1") is None:  # the version that Argo CD implements
+        packages.install(["lua5.1"])
+    page = (Path(__file__).parents[3] / "docs" / "how-to" / "gitops.md").read_text()
+    (block,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    checks = yaml.safe_load(yaml.safe_load(block)["data"]["resource.customizations"])
+    story = Story()
+
+    def health(generation: int = 1) -> str:
+        status = story.status.manifest() if story.status else {"observedGeneration": -1}
+        resource = lua({"metadata": {"generation": generation}, "status": status})
+        check = f"(function() {checks['dwcp.dev/*']['health.lua']} end)()"
+        script = f"obj = {resource}\nio.write({check}.status)"
+        return subprocess.check_output(["lua5.1", "-"], input=script, text=True)
+
+    assert health() == "Progressing"
+    story.see()
+    assert (health(), health(generation=2)) == ("Healthy", "Progressing")
+    story.see(NO_IMAGE)
+    assert health() == "Progressing"
+    story.see(NO_IMAGE, for_s=300)
+    assert health() == "Degraded"
+    story.desired = replace(story.desired, paused=True)
+    story.see()
+    assert health(generation=2) == "Suspended"
