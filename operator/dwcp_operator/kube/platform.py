@@ -269,6 +269,8 @@ class KubePlatform:
             if patch is not None:
                 yield f"reclaim of {kept['metadata']['name']}", self._writer.merge(kept, patch)
         yield from takeover.stamps(self._writer, snapshot)
+        if snapshot.sources and all(member.ready for member in seen.observed.members):
+            yield "end of the recovery", recovery.remove_readers(self._writer, snapshot)
         if seen.begun:
             yield from self._used_tokens()
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
@@ -651,7 +653,6 @@ class KubePlatform:
 
     async def drop_backup(self) -> None:
         """Delete the Pod. The Service has no endpoints then, and is deleted with the resource."""
-        await recovery.remove_readers(self._writer, self._current)
         server_pod = self._current.find(POD, self._subject.restore_name)
         if server_pod is not None and not is_terminating(server_pod):
             await self._writer.delete(server_pod)

@@ -2,7 +2,7 @@
 
 Volumes are usually in different zones, so no Pod can mount them all. One Pod for each volume
 verifies it and reports its last entry. The newest volume is then served like a backup. The Pods
-stay until that is over, so that a new operator makes the same choice.
+stay until all members vote, so that a new operator makes the same choice.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ async def choose_source(
     """Read the volumes, and return the newest; None until all are read. Raises ActionError."""
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
-    if any(kind == POD.kind for kind, _ in snapshot.taken):
+    if any((POD.kind, member) in snapshot.taken for member in snapshot.sources):
         return None  # an old member may still write to its volume
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
     last = snapshot.sources if records is None else [m.name for m in records[-1].members]

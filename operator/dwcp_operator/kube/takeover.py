@@ -8,9 +8,15 @@ from typing import Final
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, DEPLOYMENT, POD, SECRET, ApiError
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, RECOVERED_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    CLUSTER_ID_LABEL,
+    MEMBER_LABEL,
+    RECOVERED_LABEL,
+    Object,
+    Subject,
+)
 from dwcp_operator.kube.objects.storage import stamp_patch
-from dwcp_operator.kube.retained import is_left, runs_on_a_copy
+from dwcp_operator.kube.retained import is_left, label, runs_on_a_copy
 from dwcp_operator.kube.snapshot import Snapshot, subject_of
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
@@ -75,7 +81,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
         await events.post(subject, EventReason.RETAINED_VOLUMES, note, kind="Warning")
     if subject.cluster.paused:
         return
-    pods = [*filter(is_left, await writer.api.list(POD, namespace, subject.selector))]
+    pods = await writer.api.list(POD, namespace, subject.selector)
+    pods = [pod for pod in pods if is_left(pod) and label(pod, MEMBER_LABEL)]
     claims = await writer.api.list(CLAIM, namespace, subject.selector) if pods else []
     for pod in pods:
         if runs_on_a_copy(subject, pod, claims) and not _is_being_restored(pod):

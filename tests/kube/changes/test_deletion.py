@@ -145,6 +145,8 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
     assert after["adminKey"]["publicKey"] != before["adminKey"]["publicKey"]
     assert "recovered from the volume same-" in copy.dwcp("verify-chain")
     assert copy.events().count("RetainedVolumes") == 1
+    readers = ("pods", copy.where, "--selector=dwcp.dev/reader", "--output=name")
+    sandbox.wait_until(lambda: sandbox.kubectl("get", *readers), 60)
     assert source.get("secret") == "old", "the original goes on"
     delete(source)
 

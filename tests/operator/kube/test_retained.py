@@ -222,11 +222,13 @@ async def test_copies_are_adopted_only_if_the_user_vouches_for_them(shop: Namesp
     shop.get("pods", "demo-0")["spec"]["initContainers"] = [{"name": "restore-wait"}]
     shop.create()
     shop.get("dwcpclusters", "demo")["status"] = status
+    users = {"name": "app", "namespace": "shop", "labels": {"dwcp.dev/cluster": "demo"}}
+    shop.server.put("pods", {"kind": "Pod", "metadata": users, "spec": {"volumes": []}})
     await shop.run(1)
     await shop.run(1)
     shop.assert_waiting("0 original, 4 copied")
     assert "genesisHash" not in status_of(shop.server), "the restored status is not true"
-    assert shop.server.names("pods") == {"demo-0"}, "Velero still fills its volume"
+    assert shop.server.names("pods") == {"app", "demo-0"}, "Velero still fills demo-0's volume"
     shop.get("pods", "demo-0")["status"] = {"phase": "Running"}
     shop.answer("To adopt it if")
     await shop.run(3)
