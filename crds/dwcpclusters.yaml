@@ -899,7 +899,8 @@ spec:
                             pattern: ^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$
                             maxLength: 512
                           endpoint:
-                            description: 'URL of the store. Absent: Amazon S3.'
+                            description: 'URL of the store. Absent: Amazon S3. With http://, backups cross
+                              the network in plain text unless keySecretName is set.'
                             type: string
                             pattern: ^https?://[!-#%-~]+$
                             maxLength: 512

@@ -71,7 +71,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "backup keygen": ["backup.key"],
     "backup list": ["s3://backups/demo"],
     "backup read-volume": [".dwcp/members/demo-0"],
-    "backup serve": ["demo.dwcpbackup --genesis $GENESIS_HASH"],
+    "backup serve": ["demo.dwcpbackup --genesis $GENESIS_HASH --tls ./certificates"],
     "backup verify": ["demo.dwcpbackup", "s3://backups/demo --max-age 7200"],
     "recover": ["--to ./new  # only shows what would be lost", "--to ./new --lose-above 1042"],
     "evidence": ["--export proofs.json"],

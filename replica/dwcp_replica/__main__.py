@@ -147,7 +147,12 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     default=0,
     help="How much truncated log to keep for incremental backups.",
 )
-@click.option("--restore", metavar="SOURCE", help="Path or URL of the backup to restore.")
+@click.option("--restore", metavar="SOURCE", help="Path or https URL of the backup to restore.")
+@click.option(
+    "--restore-tls",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="For a URL: this member's tls.crt and tls.key, and the server's certificate as ca.crt.",
+)
 @click.option(
     "--features", default=",".join(sorted(DEFAULT_FEATURES)), help="Parts of mode detection."
 )
@@ -165,6 +170,7 @@ def _command(
     log_bytes: int | None,
     log_retention_bytes: int,
     restore: str | None,
+    restore_tls: Path | None,
     test_strategy: str | None,
     features: str,
     client_tls_certificate: Path | None,
@@ -189,6 +195,7 @@ def _command(
         log_bytes=log_bytes,
         log_retention_bytes=log_retention_bytes,
         restore=restore,
+        restore_tls=restore_tls,
         features=_features(features),
     )
     _check_machine(config.machine)

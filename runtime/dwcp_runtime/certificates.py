@@ -44,6 +44,11 @@ class TlsFiles(Struct, frozen=True):
     authority: Path | None = None
     protocols: tuple[str, ...] = ()
 
+    @classmethod
+    def in_directory(cls, directory: Path) -> TlsFiles:
+        """The files tls.crt, tls.key and ca.crt."""
+        return cls(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
+
     def context(self) -> ssl.SSLContext:
         """Create a server context from the current files.
 
@@ -68,6 +73,18 @@ class TlsFiles(Struct, frozen=True):
         """Stamps that change whenever a file changes. Raises OSError."""
         files = (self.certificate, self.key, *([self.authority] if self.authority else []))
         return tuple(file_stamp(path) for path in files)
+
+
+def pinning_context(pem: bytes) -> ssl.SSLContext:
+    """A client context that accepts the server with this certificate, under any host name.
+
+    Raises ssl.SSLError.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.load_verify_locations(cadata=pem.decode("ascii", "ignore") or "empty")
+    return context
 
 
 class _Loaded:

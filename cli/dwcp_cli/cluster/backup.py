@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import sys
@@ -32,6 +33,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.server import serve_backup
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.certificates import TlsFiles
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
@@ -272,6 +274,12 @@ def export(
 @_key_file
 @click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
 @click.option("--origin-port", type=int, help="A second port that serves only the backup's hashes.")
+@click.option(
+    "--tls",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    required=True,
+    help="The server's tls.crt and tls.key, and ca.crt, which verifies the members.",
+)
 def serve(
     source: str,
     genesis: bytes,
@@ -279,6 +287,7 @@ def serve(
     key_file: Path | None,
     listen: tuple[str, int],
     origin_port: int | None,
+    tls: Path,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.
 
@@ -297,7 +306,7 @@ def serve(
                 read_volume(Path(source), Path(stored), warn)
         origin = assemble(stored, encryption.read_key(key_file), genesis, at, file).origin
         click.echo(f"serving entry {origin.index} of {source} on {join_address(*listen)}")
-        serve_backup(file, origin, *listen, origin_port)
+        asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
 
 
 @backup.command("read-volume")

@@ -1,39 +1,49 @@
-"""Serves one verified backup over HTTP, to the members of a cluster that is restored from it."""
+"""Serves one verified backup over TLS, to the members of a cluster that is restored from it."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import signal
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
 from aiohttp import web
+from prometheus_client import CollectorRegistry
 
 from dwcp.wire.records import Origin
+from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 
 
-def serve_backup(file: Path, origin: Origin, host: str, port: int, origin_port: int | None) -> None:
-    """Serve `/backup` and `/origin` until a signal arrives. Raises OSError."""
+async def serve_backup(
+    file: Path, origin: Origin, host: str, port: int, origin_port: int | None, tls: TlsFiles
+) -> None:
+    """Serve until SIGTERM arrives. Raises OSError.
+
+    `port` serves `/backup`, only to callers with a certificate from `tls.authority`. `origin_port`
+    serves `/origin`, the backup's hashes and sizes, to anybody.
+    """
+    assert tls.authority is not None, "the backup is decrypted, so not everybody may read it"
 
     async def get_origin(_request: web.Request) -> web.Response:
         return web.Response(body=msgspec.msgpack.encode(origin), content_type="application/msgpack")
 
-    async def get_backup(request: web.Request) -> web.FileResponse:
-        # The backup is not encrypted. The second port is for callers that may see only its hashes.
-        if request.get_extra_info("sockname")[1] == origin_port:
-            raise web.HTTPNotFound
+    async def get_backup(_request: web.Request) -> web.FileResponse:
         return web.FileResponse(file)
 
-    app = web.Application()
-    app.router.add_get("/origin", get_origin)
-    app.router.add_get("/backup", get_backup)
-
-    async def serve() -> None:
-        runner = web.AppRunner(app, handle_signals=True, access_log=None)
-        await runner.setup()
-        for one in {port, origin_port} - {None}:
-            await web.TCPSite(runner, host or None, one).start()
-        await asyncio.Event().wait()
-
-    with suppress(web.GracefulExit):
-        asyncio.run(serve())
+    ports = [(port, web.get("/backup", get_backup), tls)]
+    if origin_port is not None:
+        anybody = TlsFiles(tls.certificate, tls.key)
+        ports.append((origin_port, web.get("/origin", get_origin), anybody))
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    async with AsyncExitStack() as running:
+        for number, route, files in ports:
+            app = web.Application()
+            app.add_routes([route])
+            runner = web.AppRunner(app, access_log=None, shutdown_timeout=1.0)
+            await runner.setup()
+            running.push_async_callback(runner.cleanup)
+            context = renewing_context(files, TlsMonitor(CollectorRegistry()))
+            await web.TCPSite(runner, host or None, number, ssl_context=context).start()
+        await stop.wait()

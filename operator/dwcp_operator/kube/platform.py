@@ -31,7 +31,7 @@ from dwcp_operator.cluster_state import (
     StoredGenesis,
 )
 from dwcp_operator.errors import ActionError, StoreError, UndecidedError
-from dwcp_operator.kube import credentials, lost_secrets, recovery, takeover
+from dwcp_operator.kube import credentials, lost_secrets, recovery, restore_tls, takeover
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -253,6 +253,8 @@ class KubePlatform:
             yield body["kind"], self._writer.ensure(snapshot, body)
         yield "pull secret", self._pull_secret.reconcile(subject)
         if subject.restores:
+            if snapshot.find(SECRET, subject.restore_secret) is None:
+                yield "keys for the restore", self._writer.create(restore_tls.new_secret(subject))
             for body in (backup.restore_policy(subject), backup.restore_service(subject)):
                 yield f"{body['kind']} of the restore", self._writer.ensure(snapshot, body)
         for existing, wanted in _created_once(snapshot):
@@ -619,12 +621,18 @@ class KubePlatform:
             return ServedBackup()
         if begun:
             return ServedBackup(Source.SERVING)
-        address = server_pod.get("status", {}).get("podIP") or ""
+        url = _url(server_pod, "https", ORIGIN_PORT)
+        keys = self._current.find(SECRET, self._subject.restore_secret)
+        if url is None or keys is None:
+            return ServedBackup(Source.STARTING)
+        # An impostor could name an older backup of the same cluster, which would verify too.
+        trust = restore_tls.server_trust(keys)
         try:
-            async with self._http.get(
-                f"http://{join_address(address, ORIGIN_PORT)}/origin", timeout=TIMEOUT
-            ) as response:
+            async with self._http.get(f"{url}/origin", timeout=TIMEOUT, ssl=trust) as response:
                 origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
+        except aiohttp.ClientSSLError:
+            problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
+            return ServedBackup(Source.STARTING, problem=problem)
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
             ended = termination_message(server_pod, backup.CONTAINER)
             problem = f"{name} cannot serve the backup: {ended}" if ended else ""

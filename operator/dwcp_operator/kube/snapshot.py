@@ -218,6 +218,7 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
     wanted += [(CONFIG_MAP, subject.genesis_map)]
     if subject.restores:
         wanted += [(POD, subject.restore_name), (SERVICE, subject.restore_name)]
+        wanted += [(SECRET, subject.restore_secret)]
     return wanted
 
 

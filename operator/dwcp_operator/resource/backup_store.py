@@ -24,7 +24,8 @@ class S3(Model):
     url: Annotated[str, Field(max_length=512, pattern="^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$")]
     """Bucket and prefix, such as s3://backups/demo. The bucket must exist."""
     endpoint: Annotated[str, Field(max_length=512, pattern="^https?://[!-#%-~]+$")] | None = None
-    """URL of the store. Absent: Amazon S3."""
+    """URL of the store. Absent: Amazon S3. With http://, backups cross the network in plain text
+    unless keySecretName is set."""
     region: Annotated[str, Field(max_length=63, pattern="^[A-Za-z0-9_-]+$")] = "us-east-1"
     """Region of the bucket."""
     secret_name: _Name

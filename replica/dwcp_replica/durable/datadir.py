@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis
-from dwcp_replica.durable import certificate, rekey
+from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
     DiskFailure,
@@ -42,6 +42,7 @@ from dwcp_replica.durable.files import write_all
 from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
+from dwcp_runtime import self_signed
 from dwcp_runtime.files import DRAFTS, PUBLIC, replace_file, sync_directory
 
 _LOCK: Final = "LOCK"
@@ -334,9 +335,9 @@ def _make_member(path: Path, name: str, cluster: str) -> MemberFile:
     if not (path / rekey.KEY).exists():
         rekey.create_key(path / rekey.KEY)
     if not (path / "tls.key").exists():
-        replace_file(path / "tls.key", certificate.make_key_pem())
+        replace_file(path / "tls.key", self_signed.make_key_pem())
     if not (path / "tls.crt").exists():
-        pem = certificate.make_certificate_pem((path / "tls.key").read_bytes(), name)
+        pem = self_signed.make_certificate_pem((path / "tls.key").read_bytes(), name)
         replace_file(path / "tls.crt", pem, mode=PUBLIC)
     (path / _WAL).mkdir(exist_ok=True)
     sync_directory(path)
@@ -374,9 +375,9 @@ def _load_keys(path: Path) -> tuple[Ed25519Signer, bytes]:
         signer = Ed25519Signer.load(path / "identity.key")
         key = (path / "tls.key").read_bytes()
         pem = (path / "tls.crt").read_bytes()
-        if not certificate.is_pair(key, pem):
+        if not self_signed.is_pair(key, pem):
             raise LostIdentity(f"tls.key and tls.crt in {path} are not a pair: {_REPLACE}")
-        return signer, certificate.certificate_fingerprint(pem)
+        return signer, self_signed.certificate_fingerprint(pem)
     except (KeyFileError, ValueError) as error:
         raise LostIdentity(f"a key file in {path} is damaged ({error}): {_REPLACE}") from error
 

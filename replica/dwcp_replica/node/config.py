@@ -68,7 +68,8 @@ class NodeConfig:
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
     - `client_tls`: the client port uses TLS, with the member's certificate that the genesis names
     - `client_tls_files`: another certificate for the client port
-    - `restore`: the path or URL of the backup to restore
+    - `restore`: the path or https URL of the backup to restore
+    - `restore_tls`: the directory with the TLS files for that URL
     """
 
     data: Path
@@ -86,4 +87,5 @@ class NodeConfig:
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
+    restore_tls: Path | None = None
     features: frozenset[Feature] = DEFAULT_FEATURES

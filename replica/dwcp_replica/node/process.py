@@ -211,7 +211,7 @@ class ReplicaProcess:
         while source is not None and restore_backup.is_due(directory, signed):
             self._why_not_started = f"taking the state from {source}"
             try:
-                await restore_backup.restore(directory, signed, source, self.config.machine)
+                await restore_backup.restore(directory, signed, source, self.config)
             except restore_backup.RestoreError as error:
                 self._why_not_started = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})

@@ -15,7 +15,7 @@ from contextlib import closing
 from http.client import HTTPException
 from pathlib import Path
 from typing import Final
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 import msgspec
 
@@ -28,8 +28,10 @@ from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.durable import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer
+from dwcp_runtime.certificates import TlsFiles, pinning_context
 from dwcp_runtime.files import replace_file
 
 DONE: Final = "restored.json"
@@ -52,11 +54,12 @@ def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
 
 
 async def restore(
-    directory: DataDirectory, signed: SignedGenesis, source: str, machine: str | None
+    directory: DataDirectory, signed: SignedGenesis, source: str, config: NodeConfig
 ) -> None:
-    """Fetch the backup at `source`, a path or an http URL, and restore it. Raises RestoreError."""
+    """Fetch the backup at `source`, a path or an https URL, and restore it. Raises RestoreError."""
+    pieces = read_source(source, config.restore_tls)
     try:
-        await asyncio.to_thread(_import_backup, directory, signed, source, machine)
+        await asyncio.to_thread(_import_backup, directory, signed, pieces, config.machine)
     except (BackupFaultError, BackupDamagedError) as error:
         raise RestoreError(f"{source}: {error}") from None
     except (OSError, DiskFull, DocumentFileError, HTTPException) as error:
@@ -66,12 +69,22 @@ async def restore(
         ) from None
 
 
-def _read(source: str) -> Iterator[bytes]:
-    """Read a file or a URL in chunks. A copy of the backup would need room on the volume."""
+def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
+    """Read a file or a URL in chunks. A copy of the backup would need room on the volume.
+
+    Raises OSError, HTTPException, and RestoreError for a URL without TLS.
+    """
     if not source.startswith(("http://", "https://")):
         yield from pieces_of(Path(source))
         return
-    with build_opener(ProxyHandler({})).open(source, timeout=READ_S_MAX) as response:
+    if tls is None or source.startswith("http://"):
+        raise RestoreError(f"{source} is refused: use an https URL with --restore-tls, or a file")
+    files = TlsFiles.in_directory(tls)
+    assert files.authority is not None, "a directory has one"
+    context = pinning_context(files.authority.read_bytes())
+    context.load_cert_chain(files.certificate, files.key, password="")
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
+    with opener.open(source, timeout=READ_S_MAX) as response:
         while piece := response.read(READ_BYTES):
             yield piece
 
@@ -84,7 +97,7 @@ def pieces_of(path: Path) -> Iterator[bytes]:
 
 
 def _import_backup(
-    directory: DataDirectory, signed: SignedGenesis, source: str, machine: str | None
+    directory: DataDirectory, signed: SignedGenesis, pieces: Iterator[bytes], machine: str | None
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
@@ -94,7 +107,7 @@ def _import_backup(
         importer = Importer(
             state.records, Ed25519Verifier(), load_machine(machine), lambda _: origin.revision
         )
-        for part in parts_of(_read(source)):
+        for part in parts_of(pieces):
             importer.take(part)
         # A valid backup is not enough. It must be the one that the genesis names, or the server
         # of the file could choose this member's state.

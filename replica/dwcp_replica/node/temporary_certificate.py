@@ -6,8 +6,8 @@ import os
 import ssl
 from pathlib import Path
 
-from dwcp_replica.durable.certificate import make_certificate_pem, make_key_pem
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
 
 def temporary_context(name: str) -> ssl.SSLContext:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from itertools import product
 
 import pytest
 
+from dwcp_operator.kube.objects.names import ORIGIN_PORT, SERVE_PORT
 from support.kube import reliability
 from support.kube.backups import claim, last_of, take
 from support.kube.load import Load
@@ -42,6 +44,7 @@ def test_a_backup_taken_under_load_restores_into_a_new_cluster(
     began = time.monotonic()
     backup = {"claim": "backups", "file": last["file"], "genesisHash": last["genesisHash"]}
     second = make("second", bootstrap={"backup": backup})
+    strangers_get_only_the_hashes(second)
     second.wait_available(90)
     seconds = time.monotonic() - began
     second.wait_all_ready()
@@ -56,6 +59,18 @@ def test_a_backup_taken_under_load_restores_into_a_new_cluster(
     )
     sandbox.wait_until(lambda: served(second), 30)
     assert "Restored" in second.events()
+
+
+def strangers_get_only_the_hashes(cluster: Cluster) -> None:
+    """Ask the backup's server through the API server, which no NetworkPolicy stops."""
+    pod = f"{cluster.name}-restore"
+    cluster.sandbox.wait(f"pod/{pod}", "--for=create", cluster.where)
+    cluster.annotate("dwcp.dev/paused=true")  # so that the server stays
+    cluster.sandbox.wait(f"pod/{pod}", "--for=condition=Ready", cluster.where)
+    ways = product(("http", "https"), (SERVE_PORT, ORIGIN_PORT), ("backup", "origin"))
+    answered = [way for way in ways if cluster.answers(pod, *way)]
+    assert answered == [("https", ORIGIN_PORT, "origin")]
+    cluster.annotate("dwcp.dev/paused-")
 
 
 def served(cluster: Cluster) -> str:

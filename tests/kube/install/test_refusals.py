@@ -78,6 +78,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
     )
     assert "volumes cannot shrink" in refuse(*patch, '{"spec":{"storage":{"size":"500Mi"}}}')
     assert "cannot be changed" in refuse(*patch, '{"spec":{"trust":"Crash"}}')
+    assert "secretName cannot be changed" in refuse(*patch, '{"spec":{"tls":{"secretName":"a"}}}')
     cluster.wait_all_ready()
 
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,11 +23,14 @@ from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.storage import Bucket
+from dwcp_operator.kube import restore_tls
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import SERVE_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_operator.resource.backups import DWCPBackup
 from support.backups.history import History, rows, run, times_of_writes
+from support.kube.backups import mounted
 from support.kube.subjects import resource, subject
 from support.peers.s3 import s3_server
 from support.replica.backups import from_backup, keys
@@ -127,27 +131,29 @@ async def test_the_pods_back_up_and_restore_a_cluster(
         expected = [b"k%03d" % number for number in range(20)]
     pod, open_port = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS), free_port()
     pod["spec"]["containers"][0]["args"].append(f"--origin-port={open_port}")
+    held = restore_tls.new_secret(subject())
+    secrets[subject().restore_secret] = data_of(held)
+    trust, tls = restore_tls.server_trust(held), mounted(held, "member", tmp_path / "tls")
     with running(*as_process(pod, secrets, root, port)) as process:
-        url = f"http://127.0.0.1:{port}"
-        origin = await asyncio.to_thread(served_origin, f"http://127.0.0.1:{open_port}", process)
-        with pytest.raises(OSError, match="404") as refused:
-            await asyncio.to_thread(urlopen, f"http://127.0.0.1:{open_port}/backup")
-        refused.value.close()
-        async with from_backup(tmp_path / "new", f"{url}/backup", origin) as new:
+        origin = await asyncio.to_thread(served_origin, open_port, trust, process)
+        url = f"https://127.0.0.1:{port}/backup"
+        async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert await keys(new, await new.bootstrap()) == expected
 
 
-def served_origin(url: str, process: subprocess.Popen) -> Origin:
+def served_origin(port: int, trust: ssl.SSLContext, process: subprocess.Popen) -> Origin:
+    url = f"https://127.0.0.1:{port}"
+
     def missing() -> str:
         assert process.poll() is None
         try:
-            with urlopen(f"{url}/origin"):
+            with urlopen(f"{url}/origin", context=trust):
                 return ""
         except OSError as error:
             return str(error)
 
     wait_until(missing, timeout_s=60)
-    with urlopen(f"{url}/origin") as answer:
+    with urlopen(f"{url}/origin", context=trust) as answer:
         return msgspec.msgpack.decode(answer.read(), type=Origin)
 
 

@@ -6,6 +6,7 @@ from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 
 CHANGES = {
+    "tls": ({"secretName": "mine"}, "running clients would refuse"),
     "trust": ("Crash", "it is part of the cluster's genesis; create a new cluster"),
     "fastReads": (True, "it is part of the cluster's genesis; create a new cluster"),
     "bootstrap": ({"backup": {}}, "it is read once, when the cluster is created"),
@@ -98,3 +99,8 @@ def test_a_failing_member_is_replaced_after_half_a_minute_or_more_or_never(text:
 )
 def test_durations_are_parsed_to_milliseconds(text: str, duration_ms: int | None) -> None:
     assert rules.parse_duration_ms(text) == duration_ms
+
+
+def test_tls_can_be_turned_on() -> None:
+    old = ClusterSpec().manifest()
+    assert rules.forbidden_changes(old, {**old, "tls": {}}) == ()

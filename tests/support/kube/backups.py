@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
+from dwcp_operator.kube.objects import restore_keys
+from dwcp_operator.kube.objects.secrets import data_of
+from support.kube.subjects import subject
 from support.sandbox.cluster import Sandbox
 
 
@@ -40,3 +44,11 @@ def last_of(sandbox: Sandbox, namespace: str, name: str) -> dict[str, Any]:
     sandbox.wait(f"dwcpbackup/{name}", "--for=condition=Complete", *where, timeout_s=60)
     last: dict[str, Any] = sandbox.get("dwcpbackup", name, *where)["status"]["last"]
     return last
+
+
+def mounted(keys: dict[str, Any], side: str, directory: Path) -> Path:
+    """Write the files that one side of a restore gets from the Secret `keys`."""
+    directory.mkdir(parents=True)
+    for item in restore_keys.volume(subject(), side)["secret"]["items"]:
+        (directory / item["path"]).write_bytes(data_of(keys)[item["key"]])
+    return directory

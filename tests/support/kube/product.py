@@ -241,18 +241,21 @@ class Cluster:
             for name, pod in self.pods().items()
         }
 
+    def answers(self, pod: str, scheme: str, port: int, path: str) -> bool:
+        """Whether a GET succeeds, through the API server's proxy."""
+        proxy = f"/api/v1/namespaces/{self.namespace}/pods/{scheme}:{pod}:{port}/proxy"
+        try:
+            self.sandbox.kubectl("get", f"--raw={proxy}/{path}")
+        except SandboxError:
+            return False
+        return True
+
     def schemes(self) -> dict[str, set[str]]:
         """The schemes with which each member's client port answers."""
-
-        def answers(pod: str, scheme: str) -> bool:
-            path = f"/api/v1/namespaces/{self.namespace}/pods/{scheme}:{pod}:7420/proxy/healthz"
-            try:
-                self.sandbox.kubectl("get", f"--raw={path}")
-            except SandboxError:
-                return False
-            return True
-
-        return {pod: {s for s in ("http", "https") if answers(pod, s)} for pod in self.pods()}
+        return {
+            pod: {s for s in ("http", "https") if self.answers(pod, s, 7420, "healthz")}
+            for pod in self.pods()
+        }
 
     def events(self) -> list[str]:
         """The reasons of the Events on this resource, in order."""

@@ -12,11 +12,6 @@ from typing import Self
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.members.links import Frame
 from dwcp.wire.records import EpochRecord, Member, Parameters, start_hash
-from dwcp_replica.durable.certificate import (
-    certificate_fingerprint,
-    make_certificate_pem,
-    make_key_pem,
-)
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
     LocalMember,
@@ -25,6 +20,11 @@ from dwcp_replica.net.hello import (
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
 from dwcp_replica.net.tls import server_context
+from dwcp_runtime.self_signed import (
+    certificate_fingerprint,
+    make_certificate_pem,
+    make_key_pem,
+)
 from support.replica.ports import free_port
 
 

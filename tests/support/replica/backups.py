@@ -60,8 +60,12 @@ async def keys(cluster: Tasks, client: RawClient) -> list[bytes]:
     return [kv.key for kv in response.kvs]
 
 
-def from_backup(directory: Path, source: Path, origin: Origin) -> Tasks:
+def from_backup(
+    directory: Path, source: Path | str, origin: Origin, tls: Path | None = None
+) -> Tasks:
     cluster = Tasks(directory)
-    cluster.places = [replace(place, restore=str(source)) for place in cluster.places]
+    cluster.places = [
+        replace(place, restore=str(source), restore_tls=tls) for place in cluster.places
+    ]
     cluster.operator.origin = origin
     return cluster

@@ -103,6 +103,7 @@ class Place:
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
+    restore_tls: Path | None = None
     module: str = "dwcp_replica"
 
     @classmethod
@@ -138,6 +139,7 @@ class Place:
             client_tls=self.client_tls,
             client_tls_files=self.client_tls_files,
             restore=self.restore,
+            restore_tls=self.restore_tls,
         )
 
     def arguments(self) -> list[str]:

@@ -7,6 +7,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
+from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.names import (
     ALL_FAMILIES,
     MANAGER,
@@ -185,11 +186,12 @@ def restore_pod(
     arguments = [
         *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),
         *("--genesis", source.genesis_hash, "--listen", f":{SERVE_PORT}"),
-        f"--origin-port={ORIGIN_PORT}",
+        *(f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY),
     ]
     if source.time is not None:
         arguments += ["--at", source.time]
-    body = _pod(subject, restore_metadata(subject), arguments, [], [], settings)
+    keys, mount = restore_keys.volume(subject, restore_keys.SERVER), restore_keys.mount()
+    body = _pod(subject, restore_metadata(subject), arguments, [keys], [mount], settings)
     _add_store(body, source, read_only=True)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
@@ -212,7 +214,7 @@ def restore_service(subject: Subject) -> Object:
 
 
 def restore_policy(subject: Subject) -> Object:
-    """Only members may download the decrypted backup. The operator needs only its hashes."""
+    """Only members may reach the backup's port. The operator needs only its hashes."""
     members = [{"podSelector": {"matchLabels": subject.selector}}]
     return {
         "apiVersion": "networking.k8s.io/v1",

@@ -146,9 +146,14 @@ class Subject:
         return f"{self.name}-restore"
 
     @property
+    def restore_secret(self) -> str:
+        """The Secret with the TLS keys of that Pod and of the members that download from it."""
+        return f"{self.name}-{self._tag}-restore"
+
+    @property
     def restore_url(self) -> str:
         """Where members fetch that backup."""
-        return f"http://{self.restore_name}.{self.namespace}.svc:{SERVE_PORT}/backup"
+        return f"https://{self.restore_name}.{self.namespace}.svc:{SERVE_PORT}/backup"
 
     def client_secret(self, client: str) -> str:
         """The Secret that a client's Pod mounts, with its key and the complete genesis."""

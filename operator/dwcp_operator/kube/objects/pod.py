@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, RESTORED_LABEL, Object, Subject
 from dwcp_operator.kube.objects.node_limit import node_limit
 from dwcp_operator.kube.objects.probes import probes
@@ -135,6 +136,8 @@ def _container(
         mounts.append({"name": _TOKEN_KEY, "mountPath": _TOKEN_DIRECTORY, "readOnly": True})
     if subject.tls_secret is not None:
         mounts.append({"name": _TLS, "mountPath": _TLS_DIRECTORY, "readOnly": True})
+    if _restores(subject, member):
+        mounts.append(restore_keys.mount())
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     scheme = subject.scheme(member)
     return {
@@ -176,11 +179,16 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
         *("--client-listen", f":{CLIENT_PORT}"),
         *("--peer-listen", f":{PEER_PORT}"),
     ]
-    if subject.restores and member not in subject.joining:
-        arguments += ["--restore", subject.restore_url]
+    if _restores(subject, member):
+        arguments += ["--restore", subject.restore_url, "--restore-tls", restore_keys.DIRECTORY]
     if with_token:
         arguments += ["--token-file", f"{_TOKEN_DIRECTORY}/{_TOKEN_KEY}"]
     return arguments + _tls(subject, member)
+
+
+def _restores(subject: Subject, member: str) -> bool:
+    """Whether the member may have to download the backup. Joining members ask the others."""
+    return subject.restores and member not in subject.joining
 
 
 def _place(subject: Subject, member: str) -> tuple[int, int]:
@@ -210,6 +218,8 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
     if subject.tls_secret is not None:
         secret = {"secretName": subject.tls_secret, "defaultMode": 0o440}
         volumes.append({"name": _TLS, "secret": secret})
+    if _restores(subject, member):
+        volumes.append(restore_keys.volume(subject, restore_keys.MEMBER))
     return volumes
 
 

@@ -121,6 +121,11 @@ def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
     return _secret(subject.reclaimed_metadata(name), data, immutable=False)
 
 
+def restore(subject: Subject, data: Mapping[str, bytes]) -> Object:
+    """The TLS keys for the download of a backup by new members."""
+    return _secret(subject.metadata(subject.restore_secret), data, immutable=False)
+
+
 def certificate(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
     """A certificate with its key and authority, in cert-manager's layout."""
     return _secret(subject.metadata(name), data, immutable=False, kind="kubernetes.io/tls")

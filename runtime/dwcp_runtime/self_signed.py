@@ -1,4 +1,4 @@
-"""Creates a member's TLS key and certificate. Other members check the certificate's fingerprint."""
+"""Creates TLS keys with self-signed certificates, which the other side pins."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 _VALID: Final = timedelta(days=36525)
-"""A hundred years. Members check the fingerprint, so an expiry date would only cause an outage."""
+"""A hundred years. The certificate is pinned, so an expiry date would only cause an outage."""
 _LEEWAY: Final = timedelta(days=1)
 
 

@@ -1,0 +1,106 @@
+"""Only the new members can download a backup, only over TLS, and only from the real server."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from http.client import HTTPException
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from dwcp.wire.records import Origin
+from dwcp_operator.backups.server import serve_backup
+from dwcp_operator.kube import restore_tls
+from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
+from dwcp_operator.plan.observation import Source
+from dwcp_replica.node.restore_backup import RestoreError, read_source
+from dwcp_runtime.certificates import TlsFiles
+from support.kube.apiserver import serving
+from support.kube.backups import mounted
+from support.kube.genesis_setup import platform_of, reconciler
+from support.kube.rounds import rounds
+from support.kube.subjects import resource, subject
+from support.replica.ports import free_port
+
+DATA = b"the secret data" * 100_000
+HASH = b"h" * 32
+ORIGIN = Origin(HASH, 0, HASH, 1, HASH, HASH, 1, 1, 1, 0)
+
+
+@asynccontextmanager
+async def served(tls: Path) -> AsyncIterator[tuple[int, int]]:
+    """The backup's port and the origin's."""
+    file, ports = tls / "backup", (free_port(), free_port())
+    file.write_bytes(DATA)
+    files = TlsFiles.in_directory(tls)
+    task = asyncio.create_task(serve_backup(file, ORIGIN, "127.0.0.1", *ports, files))
+    try:
+        async with asyncio.timeout(10):
+            while not await is_open(ports[1]):
+                await asyncio.wait((task,), timeout=0.01)
+        yield ports
+    finally:
+        task.cancel()
+        await asyncio.wait((task,))
+
+
+async def is_open(port: int) -> bool:
+    try:
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+async def download(url: str, tls: Path | None) -> bytes:
+    return await asyncio.to_thread(b"".join, read_source(url, tls))
+
+
+async def test_only_members_download_the_backup_and_only_from_its_server(tmp_path: Path) -> None:
+    keys, foreign = restore_tls.new_secret(subject()), restore_tls.new_secret(subject())
+    member, stranger = (
+        mounted(keys, MEMBER, tmp_path / "a"),
+        mounted(foreign, MEMBER, tmp_path / "b"),
+    )
+    async with served(mounted(keys, SERVER, tmp_path / "c")) as (port, origin_port):
+        url = f"https://127.0.0.1:{port}/backup"
+        assert await download(url, member) == DATA
+        with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
+            await download(url, stranger)  # to this member, the server is an impostor
+        shutil.copy(member / "ca.crt", stranger)
+        with pytest.raises((OSError, HTTPException)):
+            await download(url, stranger)
+        for source, tls in ((url, None), (url.replace("https", "http"), member)):
+            with pytest.raises(RestoreError, match="use an https URL"):
+                await download(source, tls)
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            for scheme in ("http", "https"):
+                for number in (port, origin_port):
+                    with pytest.raises(aiohttp.ClientError):
+                        await http.get(f"{scheme}://127.0.0.1:{number}/backup", ssl=False)
+
+
+async def test_the_operator_believes_only_the_real_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
+        await rounds(reconciler(api, http), 3)
+        server.objects["pods", "shop", "demo-restore"]["status"] = {"podIP": "127.0.0.1"}
+        platform = platform_of(api, http)
+        await platform.read()
+        real = server.objects["secrets", "shop", subject().restore_secret]
+        for keys, state in (
+            (restore_tls.new_secret(subject()), Source.STARTING),
+            (real, Source.SERVING),
+        ):
+            async with served(mounted(keys, SERVER, tmp_path / state)) as (_, port):
+                monkeypatch.setattr("dwcp_operator.kube.platform.ORIGIN_PORT", port)
+                seen = await platform.served_backup(begun=False)
+            assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)
