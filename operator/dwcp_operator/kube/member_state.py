@@ -14,6 +14,7 @@ from dwcp_operator.kube.objects.pod import SPEC_HASH, scheme_of
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.resource.rules import size_bytes
+from dwcp_runtime.addresses import join_address
 
 GROWS_ONLINE_MS: Final = 180_000
 """A kubelet checks volumes about once a minute, and most drivers expand them while in use. A
@@ -50,6 +51,12 @@ class Ages:
             began_s = max(looked_s, now_s - age_s)
         self._known[key] = (timestamp, began_s, now_s)
         return int((now_s - began_s) * 1000)
+
+
+def pod_url(pod: Mapping[str, Any], scheme: str, port: int) -> str | None:
+    """A port of this Pod, or None if the Pod has no address yet."""
+    ip = pod.get("status", {}).get("podIP")
+    return f"{scheme}://{join_address(ip, port)}" if ip else None
 
 
 def has_ended(pod: Mapping[str, Any]) -> bool:

@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import secrets as random
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
 import aiohttp
-import msgspec
 from pydantic import ValidationError
 
 from dwcp._client.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
-from dwcp._net.http_body import read_body
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.records import Origin
 from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.cluster.probe import TIMEOUT
 from dwcp_operator.cluster_state import (
     AdminKeys,
     ClientKey,
@@ -31,7 +26,7 @@ from dwcp_operator.cluster_state import (
     StoredGenesis,
 )
 from dwcp_operator.errors import ActionError, StoreError, UndecidedError
-from dwcp_operator.kube import credentials, lost_secrets, recovery, restore_tls, takeover
+from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, takeover
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -39,7 +34,6 @@ from dwcp_operator.kube.api import (
     OPENSHIFT_POLICY,
     POD,
     SECRET,
-    SERVICE,
     ApiError,
     KubeApi,
 )
@@ -52,7 +46,7 @@ from dwcp_operator.kube.member_state import (
     has_ended,
     is_terminating,
     member_state,
-    termination_message,
+    pod_url,
 )
 from dwcp_operator.kube.objects import (
     backup,
@@ -62,15 +56,14 @@ from dwcp_operator.kube.objects import (
     secrets,
     storage,
 )
-from dwcp_operator.kube.objects.names import CLIENT_PORT, ORIGIN_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import TakenError, Writer
-from dwcp_operator.plan.observation import MemberObserved, Source, Volume
-from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
@@ -79,13 +72,9 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
-from dwcp_runtime.addresses import join_address
 
-ORIGIN_BYTES_MAX: Final = 4096
 EPOCHS_BYTES_MAX: Final = 700_000
 """A Secret is limited to one megabyte."""
-
-_decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,11 +241,7 @@ class KubePlatform:
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
         yield "pull secret", self._pull_secret.reconcile(subject)
-        if subject.restores:
-            if snapshot.find(SECRET, subject.restore_secret) is None:
-                yield "keys for the restore", self._writer.create(restore_tls.new_secret(subject))
-            for body in (backup.restore_policy(subject), backup.restore_service(subject)):
-                yield f"{body['kind']} of the restore", self._writer.ensure(snapshot, body)
+        yield from restore.actions(self._writer, snapshot)
         for existing, wanted in _created_once(snapshot):
             yield (
                 f"labels of {wanted['name']}",
@@ -351,7 +336,9 @@ class KubePlatform:
         return MemberContact(
             peer_address=f"{subject.host(name)}:{PEER_PORT}",
             client_url=subject.client_url(name),
-            current_url=None if running is None else _url(running, scheme_of(running), CLIENT_PORT),
+            current_url=None
+            if running is None
+            else pod_url(running, scheme_of(running), CLIENT_PORT),
             token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
         )
 
@@ -608,44 +595,8 @@ class KubePlatform:
     # --- starting from a backup ------------------------------------------------------------------
 
     async def served_backup(self, *, begun: bool) -> ServedBackup:
-        """The state of the backup server. Its backup must match the resource's genesis hash."""
-        name = self._subject.restore_name
-        server_pod = self._current.find(POD, name)
-        if server_pod is None or is_terminating(server_pod):
-            return ServedBackup()
-        if (
-            wanted := backup.recovered_source(server_pod) or self.state.cluster.spec.restore
-        ) is None:
-            return ServedBackup()
-        if self._current.find(SERVICE, name) is None:
-            return ServedBackup()
-        if begun:
-            return ServedBackup(Source.SERVING)
-        url = _url(server_pod, "https", ORIGIN_PORT)
-        keys = self._current.find(SECRET, self._subject.restore_secret)
-        if url is None or keys is None:
-            return ServedBackup(Source.STARTING)
-        # An impostor could name an older backup of the same cluster, which would verify too.
-        trust = restore_tls.server_trust(keys)
-        try:
-            async with self._http.get(f"{url}/origin", timeout=TIMEOUT, ssl=trust) as response:
-                origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
-        except aiohttp.ClientSSLError:
-            problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
-            return ServedBackup(Source.STARTING, problem=problem)
-        except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
-            ended = termination_message(server_pod, backup.CONTAINER)
-            problem = f"{name} cannot serve the backup: {ended}" if ended else ""
-            return ServedBackup(Source.STARTING, problem=problem)
-        # A valid backup of another cluster verifies too. Only this hash says that it is the data
-        # that the user asked for.
-        if origin.genesis.hex() != wanted.genesis_hash:
-            problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
-            return ServedBackup(Source.STARTING, problem=problem)
-        if (misfit := restore_problem(origin, self.state.cluster.spec)) is not None:
-            return ServedBackup(Source.STARTING, problem=misfit)
-        accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
-        return ServedBackup(Source.SERVING, accepted)
+        """The state of the backup server."""
+        return await restore.served_backup(self._http, self._current, begun=begun)
 
     async def serve_backup(self) -> None:
         """Create the Pod that serves the backup, but never without its NetworkPolicy."""
@@ -664,12 +615,6 @@ class KubePlatform:
         server_pod = self._current.find(POD, self._subject.restore_name)
         if server_pod is not None and not is_terminating(server_pod):
             await self._writer.delete(server_pod)
-
-
-def _url(running: Object, scheme: str, port: int) -> str | None:
-    """A port of this Pod, or None if the Pod has no address yet."""
-    ip = running.get("status", {}).get("podIP")
-    return f"{scheme}://{join_address(ip, port)}" if ip else None
 
 
 def _is_recovered(snapshot: Snapshot) -> bool:

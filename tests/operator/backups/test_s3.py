@@ -23,7 +23,7 @@ from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.storage import Bucket
-from dwcp_operator.kube import restore_tls
+from dwcp_operator.kube import restore
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import SERVE_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -131,9 +131,9 @@ async def test_the_pods_back_up_and_restore_a_cluster(
         expected = [b"k%03d" % number for number in range(20)]
     pod, open_port = build.restore_pod(subject(bootstrap={"backup": source}), SETTINGS), free_port()
     pod["spec"]["containers"][0]["args"].append(f"--origin-port={open_port}")
-    held = restore_tls.new_secret(subject())
+    held = restore.new_secret(subject())
     secrets[subject().restore_secret] = data_of(held)
-    trust, tls = restore_tls.server_trust(held), mounted(held, "member", tmp_path / "tls")
+    trust, tls = restore.server_trust(held), mounted(held, "member", tmp_path / "tls")
     with running(*as_process(pod, secrets, root, port)) as process:
         origin = await asyncio.to_thread(served_origin, open_port, trust, process)
         url = f"https://127.0.0.1:{port}/backup"

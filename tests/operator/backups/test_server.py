@@ -14,7 +14,7 @@ import pytest
 
 from dwcp.wire.records import Origin
 from dwcp_operator.backups.server import serve_backup
-from dwcp_operator.kube import restore_tls
+from dwcp_operator.kube import restore
 from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
 from dwcp_operator.plan.observation import Source
 from dwcp_replica.node.restore_backup import RestoreError, read_source
@@ -62,7 +62,7 @@ async def download(url: str, tls: Path | None) -> bytes:
 
 
 async def test_only_members_download_the_backup_and_only_from_its_server(tmp_path: Path) -> None:
-    keys, foreign = restore_tls.new_secret(subject()), restore_tls.new_secret(subject())
+    keys, foreign = restore.new_secret(subject()), restore.new_secret(subject())
     member, stranger = (
         mounted(keys, MEMBER, tmp_path / "a"),
         mounted(foreign, MEMBER, tmp_path / "b"),
@@ -97,10 +97,10 @@ async def test_the_operator_believes_only_the_real_server(
         await platform.read()
         real = server.objects["secrets", "shop", subject().restore_secret]
         for keys, state in (
-            (restore_tls.new_secret(subject()), Source.STARTING),
+            (restore.new_secret(subject()), Source.STARTING),
             (real, Source.SERVING),
         ):
             async with served(mounted(keys, SERVER, tmp_path / state)) as (_, port):
-                monkeypatch.setattr("dwcp_operator.kube.platform.ORIGIN_PORT", port)
+                monkeypatch.setattr("dwcp_operator.kube.restore.ORIGIN_PORT", port)
                 seen = await platform.served_backup(begun=False)
             assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)

@@ -1,0 +1,104 @@
+"""The server of the backup that a cluster starts from: its keys, its Service and its state."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from dwcp._net.http_body import read_body
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.records import Origin
+from dwcp_operator.cluster.probe import TIMEOUT
+from dwcp_operator.cluster_state import ServedBackup
+from dwcp_operator.errors import StoreError
+from dwcp_operator.kube.api import POD, SECRET, SERVICE
+from dwcp_operator.kube.member_state import is_terminating, pod_url, termination_message
+from dwcp_operator.kube.objects import backup, secrets
+from dwcp_operator.kube.objects.names import ORIGIN_PORT, Object, Subject
+from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
+from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.writer import Writer
+from dwcp_operator.plan.observation import Source
+from dwcp_operator.plan.parameters import restore_problem
+from dwcp_runtime.certificates import pinning_context
+from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
+
+ORIGIN_BYTES_MAX: Final = 4096
+
+_decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
+
+
+def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:
+    """Reconcile the objects that the server and the members need for a restore."""
+    subject = snapshot.subject
+    if not subject.restores:
+        return
+    if snapshot.find(SECRET, subject.restore_secret) is None:
+        yield "keys of the restore", writer.create(new_secret(subject))
+    for body in (backup.restore_policy(subject), backup.restore_service(subject)):
+        yield f"{body['kind']} of the restore", writer.ensure(snapshot, body)
+
+
+def new_secret(subject: Subject) -> Object:
+    """A Secret with new keys for both sides."""
+    data = {}
+    for side in (SERVER, MEMBER):
+        key = data[f"{side}.key"] = make_key_pem()
+        data[f"{side}.crt"] = make_certificate_pem(key, side)
+    return secrets.restore(subject, data)
+
+
+def server_trust(held: Object) -> ssl.SSLContext:
+    """A TLS context that accepts only the server of this Secret. Raises StoreError."""
+    try:
+        return pinning_context(secrets.data_of(held)[f"{SERVER}.crt"])
+    except (KeyError, ssl.SSLError):
+        name = held["metadata"]["name"]
+        raise StoreError(f"the Secret {name} is damaged: delete it to get a new one") from None
+
+
+async def served_backup(
+    http: aiohttp.ClientSession, snapshot: Snapshot, *, begun: bool
+) -> ServedBackup:
+    """The state of the backup server. Its backup must match the resource's genesis hash."""
+    name = snapshot.subject.restore_name
+    server_pod = snapshot.find(POD, name)
+    if server_pod is None or is_terminating(server_pod):
+        return ServedBackup()
+    if (
+        wanted := backup.recovered_source(server_pod) or snapshot.subject.cluster.spec.restore
+    ) is None:
+        return ServedBackup()
+    if snapshot.find(SERVICE, name) is None:
+        return ServedBackup()
+    if begun:
+        return ServedBackup(Source.SERVING)
+    url = pod_url(server_pod, "https", ORIGIN_PORT)
+    keys = snapshot.find(SECRET, snapshot.subject.restore_secret)
+    if url is None or keys is None:
+        return ServedBackup(Source.STARTING)
+    # An impostor could name an older backup of the same cluster, which would verify too.
+    trust = server_trust(keys)
+    try:
+        async with http.get(f"{url}/origin", timeout=TIMEOUT, ssl=trust) as response:
+            origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
+    except aiohttp.ClientSSLError:
+        problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
+        return ServedBackup(Source.STARTING, problem=problem)
+    except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
+        ended = termination_message(server_pod, backup.CONTAINER)
+        problem = f"{name} cannot serve the backup: {ended}" if ended else ""
+        return ServedBackup(Source.STARTING, problem=problem)
+    # A valid backup of another cluster verifies too. Only this hash says that it is the data
+    # that the user asked for.
+    if origin.genesis.hex() != wanted.genesis_hash:
+        problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
+        return ServedBackup(Source.STARTING, problem=problem)
+    if (misfit := restore_problem(origin, snapshot.subject.cluster.spec)) is not None:
+        return ServedBackup(Source.STARTING, problem=misfit)
+    accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
+    return ServedBackup(Source.SERVING, accepted)
