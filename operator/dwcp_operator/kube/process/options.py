@@ -38,10 +38,8 @@ def from_environment() -> Options:
     """Read the variables `DWCP_*`. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
-    # kopf listens on one family only. Probes use the Pod's first address, which has the same
-    # family as the API server's.
-    liveness_host = host or ("::" if ":" in (api_host or "") else "0.0.0.0")  # noqa: S104
-    liveness = join_address(liveness_host, _port("DWCP_LIVENESS_PORT", 8081))
+    # kopf reads an empty host as localhost. For glibc, * means all addresses of each IP family.
+    liveness = join_address(host or "*", _port("DWCP_LIVENESS_PORT", 8081))
     lease_namespace = _text("DWCP_LEASE_NAMESPACE", "dwcp-system")
     pod = PodSettings(
         _text("DWCP_IMAGE", f"dwcp:{version('dwcp')}"),
