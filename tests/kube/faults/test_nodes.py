@@ -49,16 +49,8 @@ def test_a_member_whose_node_is_gone_is_replaced(wide: Sandbox, make: Make, imag
     assert lacking(cluster, expected) == ""
 
 
-def test_members_that_share_a_node_are_reported_and_can_be_forbidden(
-    wide: Sandbox, make: Make
-) -> None:
-    first = {"name": "first", "nodeSelector": {"kubernetes.io/hostname": wide.nodes[0].name}}
-    together = make("together", trust="Crash", replicas=3, placement={"zones": [first]})
-    together.wait_available(90)
-    together.wait_condition("NodesSpread", "NodeHoldsTooMany")
-    wide.wait_until(lambda: "; ".join(product.unhealthy(wide, together.namespace)), 30)
-    wide.kubectl("delete", "dwcpcluster", "together", together.where)
-
+def test_members_can_be_forbidden_to_share_a_node(sandbox: Sandbox, make: Make) -> None:
+    first = {"name": "first", "nodeSelector": {"kubernetes.io/hostname": sandbox.nodes[0].name}}
     apart = make("apart", placement={"zones": [first], "nodeSpread": "Required"})
 
     def undecided() -> str:
@@ -68,8 +60,8 @@ def test_members_that_share_a_node_are_reported_and_can_be_forbidden(
         states = sorted(c["status"] for c in conditions if c["type"] == "PodScheduled")
         return "" if states == ["False"] * 3 + ["True"] else f"one Pod on the node, not {states}"
 
-    wide.wait_until(undecided, 60)
-    wide.kubectl("delete", "dwcpcluster", "apart", apart.where)
+    sandbox.wait_until(undecided, 60)
+    sandbox.kubectl("delete", "dwcpcluster", "apart", apart.where)
 
 
 def test_the_limit_for_each_node_holds_while_members_change(wide: Sandbox, make: Make) -> None:

@@ -60,7 +60,8 @@ def source(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 def test_every_service_and_port_answers_in_each_family(source: Cluster) -> None:
     sandbox = source.sandbox
     versions = [family.pods.version for family in sandbox.layout.families]
-    gateway_field(source, "ready")
+    is_up = "--for=jsonpath={.status.gateway.ready}=1"
+    sandbox.wait("dwcpcluster/source", is_up, source.where, timeout_s=90)
     selector = "--selector=app.kubernetes.io/name"
     ours = sandbox.get("pods,services", source.where, selector)["items"]
     ours += sandbox.get("pods,services", f"--namespace={SYSTEM}")["items"]
