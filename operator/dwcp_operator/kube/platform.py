@@ -123,6 +123,8 @@ class KubePlatform:
         self._ages = Ages()
         self._reported = ""
         self._new_claims: set[str] = set()
+        self._records: tuple[bytes, bytes | None] | None = None
+        """The verified genesis and epochs that we last published. They repair the ConfigMap."""
 
     @property
     def _current(self) -> Snapshot:
@@ -533,14 +535,19 @@ class KubePlatform:
         """The record from the ConfigMap, and the published one from the first client's Secret."""
         subject = self._subject
         kept = self._current.find(CONFIG_MAP, subject.genesis_map)
-        if kept is None:
+        if self._records is not None:
+            record, epochs = self._records
+        elif kept is not None:
+            stored = secrets.data_of(kept)
+            record, epochs = stored.get(genesis.RECORD, b""), stored.get(genesis.RECORDS)
+        else:
             return None
         first = self._current.find(SECRET, subject.client_secret(subject.cluster.spec.clients[0]))
-        stored, read_by_clients = secrets.data_of(kept), secrets.data_of(first) if first else {}
+        read_by_clients = secrets.data_of(first) if first else {}
         return StoredGenesis(
             place=f"the ConfigMap {subject.genesis_map}",
-            record=stored.get(genesis.RECORD, b""),
-            epochs=stored.get(genesis.RECORDS),
+            record=record,
+            epochs=epochs,
             published=read_by_clients.get(secrets.GENESIS),
         )
 
@@ -551,8 +558,11 @@ class KubePlatform:
     async def _keep_records(self, signed: bytes, epochs: bytes | None) -> bool:
         """Bring the ConfigMap up to date. Returns whether it has changed."""
         kept = self._current.find(CONFIG_MAP, self._subject.genesis_map)
-        patch = None if kept is None else genesis.genesis_patch(self._subject, kept, signed, epochs)
-        if kept is None or patch is None:
+        self._records = (signed, epochs)
+        if kept is None:
+            await self.store_genesis(signed, epochs)
+            return True
+        if (patch := genesis.genesis_patch(self._subject, kept, signed, epochs)) is None:
             return False
         if kept.get("immutable"):  # from an earlier version of the operator
             await self._writer.delete(kept)

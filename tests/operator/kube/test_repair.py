@@ -12,7 +12,7 @@ from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, MA
 from dwcp_operator.kube.process.loops import Name
 from dwcp_operator.kube.process.ownership import owner_of
 from support.kube.apiserver import ApiServer, Object, merged, serving
-from support.kube.genesis_setup import reconciler
+from support.kube.genesis_setup import published, reconciler, refreshed
 from support.kube.rounds import rounds
 from support.kube.subjects import resource
 
@@ -74,3 +74,17 @@ async def test_objects_get_their_labels_and_owner_back_and_none_is_replaced(
             server.put(place[0], merged(body, {"metadata": edit}))
     await rounds(reconciler(api, http) if restarts else loop, 2)
     assert identities() == before
+
+
+@pytest.mark.parametrize("data", [None, {}, {"record.msgpack": "AAAA"}])
+async def test_a_deleted_or_edited_genesis_is_put_back_without_the_members(
+    data: Object | None,
+) -> None:
+    async with serving() as (server, api):
+        _, platform = await published(server, api)
+        (place,) = (place for place in server.objects if place[0] == "configmaps")
+        before = server.objects.pop(place)
+        if data is not None:
+            server.put("configmaps", {**before, "binaryData": data})
+        await (await refreshed(platform)).publish()
+        assert server.objects[place]["binaryData"] == before["binaryData"]

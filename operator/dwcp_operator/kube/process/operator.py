@@ -153,7 +153,8 @@ class Operator:
                 if await self._scope.has_grown(self._api):
                     _log.info("restarting", extra={"detail": "there is more to watch"})
                     # The identity stays the same, so the new program keeps the Lease.
-                    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
+                    command = [sys.executable, "-P", *sys.orig_argv[1:]]
+                    os.execv(command[0], command)  # noqa: S606
             except ApiError as error:
                 _log.warning("api-unreachable", extra={"detail": str(error)})
 

@@ -16,9 +16,8 @@ from dwcp_operator.kube.api import POD_MONITOR
 from dwcp_operator.kube.process.kopf_setup import FirstLists
 from dwcp_operator.kube.process.ownership import version_of
 from dwcp_operator.kube.process.scope import OWNED, RESOURCES
-from support.kube.apiserver import Object, merged
+from support.kube.apiserver import Object, WatchedApiServer, merged, serving_watches
 from support.kube.subjects import resource
-from support.kube.watched import WatchedApiServer, serving_watches
 from support.replica.ports import free_port
 from support.replica.wait import until
 
