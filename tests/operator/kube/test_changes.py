@@ -10,7 +10,7 @@ import pytest
 from dwcp_operator.cluster.reconciler import IDLE_S
 from dwcp_operator.kube.process.elector import LeaseLostError
 from support.kube.apiserver import ApiServer, now, serving
-from support.kube.genesis_setup import reconciler
+from support.kube.genesis_setup import published, reconciler
 from support.kube.rounds import condition, lease_lost_after, rounds, status_of
 from support.kube.subjects import UID, resource
 
@@ -337,3 +337,19 @@ async def test_the_status_shows_each_members_node_and_zone(index: int) -> None:
         assert (member["node"], member["zone"]) == ("node-7", "east")
         assert member["revision"] == status_of(server)["upgrade"]["revision"]
         assert UID.startswith(status_of(server)["clusterId"][:8])
+
+
+# --- placement -------------------------------------------------------------------------------
+
+
+async def test_a_new_member_may_take_the_node_of_the_one_that_it_replaces() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        _, platform = await published(server, api)
+        for name in platform.state.cluster.member_names:
+            await platform.ensure_volume(name)
+        asked = {"dwcp.dev/remove-members": "demo-1"}
+        change(server, asked, clients=["app", "batch"], placement={"nodeSpread": "Required"})
+        await rounds(reconciler(api, http), 6)
+        *_, rule = server.objects["pods", "shop", "demo-4"]["spec"]["topologySpreadConstraints"]
+        (ignored,) = rule["labelSelector"]["matchExpressions"]
+        assert (rule["maxSkew"], ignored["operator"], ignored["values"]) == (1, "NotIn", ["demo-1"])
