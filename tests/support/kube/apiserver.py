@@ -244,11 +244,11 @@ class WatchedApiServer(ApiServer):
         """Send the differences between lists. An object that loses its label counts as deleted."""
         *_, where, plural = request.path.split("/")
         place = (plural, where if "/namespaces/" in request.path else "", "")
-        selector = self.selectors[request.path] = request.query.get("labelSelector", "")
+        self.selectors[request.path] = request.query.get("labelSelector", "")
         stream, before = web.StreamResponse(), dict[str, Object]()
         await stream.prepare(request)
         while request.transport is not None:
-            items = json.loads(self._list(place, selector).text or "")["items"]
+            items = json.loads(self._list(place, request.query).text or "")["items"]
             after = {item["metadata"]["uid"]: item for item in items}
             events = [("DELETED", o) for uid, o in before.items() if uid not in after]
             events += [("MODIFIED", o) for uid, o in after.items() if before.get(uid) != o]
