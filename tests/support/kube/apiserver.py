@@ -216,7 +216,7 @@ class WatchedApiServer(ApiServer):
         self.selectors: dict[str, str] = {}
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        if (document := self._discovery(request.path)) is not None:
+        if not self.away and (document := self._discovery(request.path)) is not None:
             return web.json_response(document)
         if request.path.endswith("/selfsubjectaccessreviews"):
             where = (await request.json())["spec"]["resourceAttributes"]["namespace"]

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import psutil
 import pytest
 
 from dwcp_operator.kube.api import POD_MONITOR
@@ -102,6 +103,23 @@ async def test_definitions_that_are_installed_later_are_watched(server: WatchedA
         server.kinds |= late
         await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
         await until(lambda: POD_MONITOR.path(None) in server.selectors, what="its watch")
+        assert process.returncode is None
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
+    server: WatchedApiServer,
+) -> None:
+    server.away, port = True, free_port()
+    started = operator("dwcp_operator", DWCP_LIVENESS_PORT=str(port))
+    async with started as process, aiohttp.ClientSession() as http:
+        ports = psutil.Process(process.pid).net_connections
+        await until(lambda: port in (c.laddr.port for c in ports()), what="kopf", seconds=START_S)
+        async with http.get(f"http://127.0.0.1:{port}/healthz") as response:
+            assert response.status == 200
+        server.away = False
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
         assert process.returncode is None
 
 
