@@ -170,7 +170,7 @@ def objects(clusters: int) -> Iterator[dict[str, Any]]:
         metadata = {key: cluster["metadata"][key] for key in ("name", "namespace")}
         spec = {
             "storage": {"storageClassName": CLASS},
-            "placement": {"nodeSelector": {"type": "kwok"}},
+            "podTemplate": {"spec": {"nodeSelector": {"type": "kwok"}}},
         }
         yield {**cluster, "metadata": metadata, "spec": spec}
 

@@ -171,6 +171,35 @@ spec:
                 type: object
                 default: {}
                 properties:
+                  labels:
+                    description: Additional labels. If you remove one here, it is removed from the objects.
+                      Kubernetes only.
+                    type: object
+                    maxProperties: 64
+                    x-kubernetes-validations:
+                    - message: 'has an invalid key: write it like team or example.com/team'
+                      rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                    - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/* or
+                        app.kubernetes.io/name: use another key'
+                      rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                    additionalProperties:
+                      type: string
+                      pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                      maxLength: 63
+                  annotations:
+                    description: Additional annotations. If you remove one here, it is removed from the
+                      objects. Kubernetes only.
+                    type: object
+                    maxProperties: 64
+                    x-kubernetes-validations:
+                    - message: 'has an invalid key: write it like team or example.com/team'
+                      rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                    - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/* or
+                        app.kubernetes.io/name: use another key'
+                      rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                    additionalProperties:
+                      type: string
+                      maxLength: 4096
                   size:
                     description: Size of each member's volume, which determines the default quota. You
                       can increase it if the StorageClass allows that. If the increase is refused, you
@@ -256,48 +285,6 @@ spec:
                 type: object
                 default: {}
                 properties:
-                  nodeSelector:
-                    description: Labels of the nodes on which members may run.
-                    type: object
-                    additionalProperties:
-                      type: string
-                      maxLength: 63
-                  tolerations:
-                    description: Taints of nodes that members tolerate.
-                    type: array
-                    default: []
-                    maxItems: 32
-                    items:
-                      description: A node taint that members tolerate, as in a Pod.
-                      type: object
-                      properties:
-                        key:
-                          description: 'The taint''s key. If absent, with operator Exists: every taint.'
-                          type: string
-                          maxLength: 316
-                        operator:
-                          description: Whether the taint's value matters.
-                          type: string
-                          default: Equal
-                          enum:
-                          - Exists
-                          - Equal
-                        value:
-                          description: The taint's value, with operator Equal.
-                          type: string
-                          maxLength: 63
-                        effect:
-                          description: 'The taint''s effect. Absent: every effect.'
-                          type: string
-                          enum:
-                          - NoSchedule
-                          - PreferNoSchedule
-                          - NoExecute
-                  priorityClassName:
-                    description: PriorityClass of the members.
-                    type: string
-                    maxLength: 253
-                    minLength: 1
                   zones:
                     description: Zones to which members are assigned round-robin. A cluster of four on
                       four zones survives the loss of any zone. If absent, members are spread by the nodes'
@@ -337,9 +324,3588 @@ spec:
                     enum:
                     - Preferred
                     - Required
-              upgrade:
-                description: How a change of the image, resources or placement is rolled out. Kubernetes
+              podTemplate:
+                description: A partial Pod that is merged over the members' Pods. Their container is named
+                  replica. A change restarts members one at a time. Kubernetes only.
+                type: object
+                properties:
+                  metadata:
+                    description: Labels and annotations of the Pods.
+                    type: object
+                    properties:
+                      labels:
+                        description: Additional labels. If you remove one here, it is removed from the
+                          objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                          maxLength: 63
+                      annotations:
+                        description: Additional annotations. If you remove one here, it is removed from
+                          the objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                  spec:
+                    description: Fields as in a Pod's spec. See docs/how-to/pod-templates.md.
+                    type: object
+                    properties:
+                      affinity:
+                        type: object
+                        properties:
+                          nodeAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: object
+                                properties:
+                                  nodeSelectorTerms:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                        matchFields:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    preference:
+                                      type: object
+                                      properties:
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                        matchFields:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                          podAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    labelSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaceSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaces:
+                                      type: array
+                                      items:
+                                        type: string
+                                    matchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    mismatchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    topologyKey:
+                                      type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    podAffinityTerm:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                          podAntiAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    labelSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaceSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaces:
+                                      type: array
+                                      items:
+                                        type: string
+                                    matchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    mismatchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    topologyKey:
+                                      type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    podAffinityTerm:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                      topologySpreadConstraints:
+                        type: array
+                        items:
+                          type: object
+                          required:
+                          - topologyKey
+                          properties:
+                            topologyKey:
+                              type: string
+                            whenUnsatisfiable:
+                              type: string
+                            nodeAffinityPolicy:
+                              type: string
+                            nodeTaintsPolicy:
+                              type: string
+                            maxSkew:
+                              type: integer
+                            minDomains:
+                              type: integer
+                            labelSelector:
+                              type: object
+                              properties:
+                                matchLabels:
+                                  type: object
+                                  additionalProperties:
+                                    type: string
+                                matchExpressions:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      operator:
+                                        type: string
+                                      values:
+                                        type: array
+                                        items:
+                                          type: string
+                            matchLabelKeys:
+                              type: array
+                              items:
+                                type: string
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      tolerations:
+                        type: array
+                        items:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            operator:
+                              type: string
+                            value:
+                              type: string
+                            effect:
+                              type: string
+                            tolerationSeconds:
+                              type: integer
+                      priorityClassName:
+                        type: string
+                      runtimeClassName:
+                        type: string
+                      schedulerName:
+                        type: string
+                      securityContext:
+                        type: object
+                        properties:
+                          runAsUser:
+                            type: integer
+                          runAsGroup:
+                            type: integer
+                          runAsNonRoot:
+                            type: boolean
+                          seLinuxOptions:
+                            type: object
+                            properties:
+                              user:
+                                type: string
+                              role:
+                                type: string
+                              type:
+                                type: string
+                              level:
+                                type: string
+                          seccompProfile:
+                            type: object
+                            properties:
+                              type:
+                                type: string
+                              localhostProfile:
+                                type: string
+                          appArmorProfile:
+                            type: object
+                            properties:
+                              type:
+                                type: string
+                              localhostProfile:
+                                type: string
+                          fsGroup:
+                            type: integer
+                          fsGroupChangePolicy:
+                            type: string
+                          supplementalGroupsPolicy:
+                            type: string
+                          supplementalGroups:
+                            type: array
+                            items:
+                              type: integer
+                          sysctls:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                value:
+                                  type: string
+                      serviceAccountName:
+                        type: string
+                        maxLength: 253
+                        minLength: 1
+                      automountServiceAccountToken:
+                        type: boolean
+                      hostUsers:
+                        type: boolean
+                      imagePullSecrets:
+                        type: array
+                        maxItems: 16
+                        items:
+                          type: object
+                          required:
+                          - name
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - message: 'is reserved for the operator''s Secrets: use a name that does
+                                  not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                                  or in ten digits'
+                                rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                      hostAliases:
+                        type: array
+                        items:
+                          type: object
+                          properties:
+                            ip:
+                              type: string
+                            hostnames:
+                              type: array
+                              items:
+                                type: string
+                      dnsConfig:
+                        type: object
+                        properties:
+                          nameservers:
+                            type: array
+                            items:
+                              type: string
+                          searches:
+                            type: array
+                            items:
+                              type: string
+                          options:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                value:
+                                  type: string
+                      containers:
+                        type: array
+                        maxItems: 8
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          x-kubernetes-validations:
+                          - message: 'is the operator''s container, which needs its own image, command,
+                              args, workingDir, ports, lifecycle, probes and restartPolicy: remove them;
+                              spec.image sets the image'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
+                              && !has(self.command) && !has(self.args) && !has(self.workingDir) && !has(self.ports)
+                              && !has(self.lifecycle) && !has(self.startupProbe) && !has(self.livenessProbe)
+                              && !has(self.readinessProbe) && !has(self.restartPolicy)'
+                          - message: 'sets DWCP_*, PYTHON*, LD_* or PATH, which change how DWCP runs:
+                              remove the variable'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.env)
+                              || self.env.all(x, !x.name.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                          - message: 'has an envFrom that could set DWCP_* variables: give it a prefix
+                              such as APP_, or use env'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.envFrom)
+                              || self.envFrom.all(x, has(x.prefix) && x.prefix.endsWith(''_'') && !x.prefix.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                          - message: 'mounts a volume over the data, keys or programs of DWCP: use a path
+                              such as /mnt/NAME'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.volumeMounts)
+                              || self.volumeMounts.all(x, !x.mountPath.matches(''^/(data|backup|members|scratch|proc|sys|dev|opt/dwcp|(usr/(local/)?)?(s?bin|lib|lib64))(/|$)|^/((etc|run|var/run)/)?dwcp|^/(etc|run|var|var/run|opt|usr|usr/local)?/?$|^/etc/(hosts|resolv|ld[.]so)|^[^/]|//|/[.][.]?(/|$)''))'
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 63
+                              minLength: 1
+                            image:
+                              type: string
+                            imagePullPolicy:
+                              type: string
+                            workingDir:
+                              type: string
+                            restartPolicy:
+                              type: string
+                            command:
+                              type: array
+                              items:
+                                type: string
+                            args:
+                              type: array
+                              items:
+                                type: string
+                            env:
+                              type: array
+                              maxItems: 64
+                              x-kubernetes-list-map-keys:
+                              - name
+                              x-kubernetes-list-type: map
+                              items:
+                                type: object
+                                required:
+                                - name
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            envFrom:
+                              type: array
+                              maxItems: 16
+                              items:
+                                type: object
+                                properties:
+                                  prefix:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  configMapRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      optional:
+                                        type: boolean
+                                  secretRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        x-kubernetes-validations:
+                                        - message: 'is reserved for the operator''s Secrets: use a name
+                                            that does not end like -client, -client-NAME, -gateway-ca,
+                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                      optional:
+                                        type: boolean
+                            ports:
+                              type: array
+                              items:
+                                type: object
+                                properties:
+                                  name:
+                                    type: string
+                                  containerPort:
+                                    type: integer
+                                  protocol:
+                                    type: string
+                            resources:
+                              type: object
+                              properties:
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                            volumeMounts:
+                              type: array
+                              maxItems: 32
+                              items:
+                                type: object
+                                required:
+                                - name
+                                - mountPath
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  mountPath:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  subPath:
+                                    type: string
+                                  subPathExpr:
+                                    type: string
+                                  readOnly:
+                                    type: boolean
+                            securityContext:
+                              type: object
+                              properties:
+                                runAsUser:
+                                  type: integer
+                                runAsGroup:
+                                  type: integer
+                                runAsNonRoot:
+                                  type: boolean
+                                seLinuxOptions:
+                                  type: object
+                                  properties:
+                                    user:
+                                      type: string
+                                    role:
+                                      type: string
+                                    type:
+                                      type: string
+                                    level:
+                                      type: string
+                                seccompProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                appArmorProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                allowPrivilegeEscalation:
+                                  type: boolean
+                                readOnlyRootFilesystem:
+                                  type: boolean
+                                capabilities:
+                                  type: object
+                                  properties:
+                                    add:
+                                      type: array
+                                      maxItems: 8
+                                      items:
+                                        type: string
+                                        maxLength: 32
+                                        x-kubernetes-validations:
+                                        - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER, SETGID,
+                                            SETUID, NET_BIND_SERVICE'
+                                          rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                            'SETUID', 'NET_BIND_SERVICE']
+                                    drop:
+                                      type: array
+                                      items:
+                                        type: string
+                                privileged:
+                                  type: boolean
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it gives access to the node, and so to the
+                                      Secrets of other Pods'
+                                    rule: '!self'
+                            lifecycle:
+                              type: object
+                              properties:
+                                postStart:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                                preStop:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                            startupProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            livenessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            readinessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                      initContainers:
+                        type: array
+                        maxItems: 8
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          - image
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 63
+                              minLength: 1
+                            image:
+                              type: string
+                            imagePullPolicy:
+                              type: string
+                            workingDir:
+                              type: string
+                            restartPolicy:
+                              type: string
+                            command:
+                              type: array
+                              items:
+                                type: string
+                            args:
+                              type: array
+                              items:
+                                type: string
+                            env:
+                              type: array
+                              maxItems: 64
+                              x-kubernetes-list-map-keys:
+                              - name
+                              x-kubernetes-list-type: map
+                              items:
+                                type: object
+                                required:
+                                - name
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            envFrom:
+                              type: array
+                              maxItems: 16
+                              items:
+                                type: object
+                                properties:
+                                  prefix:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  configMapRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      optional:
+                                        type: boolean
+                                  secretRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        x-kubernetes-validations:
+                                        - message: 'is reserved for the operator''s Secrets: use a name
+                                            that does not end like -client, -client-NAME, -gateway-ca,
+                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                      optional:
+                                        type: boolean
+                            ports:
+                              type: array
+                              items:
+                                type: object
+                                properties:
+                                  name:
+                                    type: string
+                                  containerPort:
+                                    type: integer
+                                  protocol:
+                                    type: string
+                            resources:
+                              type: object
+                              properties:
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                            volumeMounts:
+                              type: array
+                              maxItems: 32
+                              items:
+                                type: object
+                                required:
+                                - name
+                                - mountPath
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  mountPath:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  subPath:
+                                    type: string
+                                  subPathExpr:
+                                    type: string
+                                  readOnly:
+                                    type: boolean
+                            securityContext:
+                              type: object
+                              properties:
+                                runAsUser:
+                                  type: integer
+                                runAsGroup:
+                                  type: integer
+                                runAsNonRoot:
+                                  type: boolean
+                                seLinuxOptions:
+                                  type: object
+                                  properties:
+                                    user:
+                                      type: string
+                                    role:
+                                      type: string
+                                    type:
+                                      type: string
+                                    level:
+                                      type: string
+                                seccompProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                appArmorProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                allowPrivilegeEscalation:
+                                  type: boolean
+                                readOnlyRootFilesystem:
+                                  type: boolean
+                                capabilities:
+                                  type: object
+                                  properties:
+                                    add:
+                                      type: array
+                                      maxItems: 8
+                                      items:
+                                        type: string
+                                        maxLength: 32
+                                        x-kubernetes-validations:
+                                        - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER, SETGID,
+                                            SETUID, NET_BIND_SERVICE'
+                                          rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                            'SETUID', 'NET_BIND_SERVICE']
+                                    drop:
+                                      type: array
+                                      items:
+                                        type: string
+                                privileged:
+                                  type: boolean
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it gives access to the node, and so to the
+                                      Secrets of other Pods'
+                                    rule: '!self'
+                            lifecycle:
+                              type: object
+                              properties:
+                                postStart:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                                preStop:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                            startupProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            livenessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            readinessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                      volumes:
+                        type: array
+                        maxItems: 32
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - message: 'is the name of one of the operator''s volumes: use another name'
+                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                            emptyDir:
+                              type: object
+                              properties:
+                                medium:
+                                  type: string
+                                sizeLimit:
+                                  x-kubernetes-int-or-string: true
+                            secret:
+                              type: object
+                              properties:
+                                secretName:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is reserved for the operator''s Secrets: use a name that
+                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -0123abcd-WORD, or in ten digits'
+                                    rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                optional:
+                                  type: boolean
+                            configMap:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                optional:
+                                  type: boolean
+                            downwardAPI:
+                              type: object
+                              properties:
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                            projected:
+                              type: object
+                              properties:
+                                defaultMode:
+                                  type: integer
+                                sources:
+                                  type: array
+                                  maxItems: 16
+                                  items:
+                                    type: object
+                                    properties:
+                                      secret:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                key:
+                                                  type: string
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                          optional:
+                                            type: boolean
+                                      configMap:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                key:
+                                                  type: string
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                          optional:
+                                            type: boolean
+                                      downwardAPI:
+                                        type: object
+                                        properties:
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                                fieldRef:
+                                                  type: object
+                                                  properties:
+                                                    apiVersion:
+                                                      type: string
+                                                    fieldPath:
+                                                      type: string
+                                                resourceFieldRef:
+                                                  type: object
+                                                  properties:
+                                                    containerName:
+                                                      type: string
+                                                    resource:
+                                                      type: string
+                                                    divisor:
+                                                      x-kubernetes-int-or-string: true
+                                      serviceAccountToken:
+                                        type: object
+                                        properties:
+                                          audience:
+                                            type: string
+                                          expirationSeconds:
+                                            type: integer
+                                          path:
+                                            type: string
+                            persistentVolumeClaim:
+                              type: object
+                              required:
+                              - claimName
+                              properties:
+                                claimName:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is reserved for a member''s volume, which holds its key:
+                                      use another claim'
+                                    rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
+                                readOnly:
+                                  type: boolean
+                            csi:
+                              type: object
+                              properties:
+                                driver:
+                                  type: string
+                                fsType:
+                                  type: string
+                                readOnly:
+                                  type: boolean
+                                volumeAttributes:
+                                  type: object
+                                  additionalProperties:
+                                    type: string
+                                nodePublishSecretRef:
+                                  type: object
+                                  properties:
+                                    name:
+                                      type: string
+                                      maxLength: 253
+                                      x-kubernetes-validations:
+                                      - message: 'is reserved for the operator''s Secrets: use a name
+                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -0123abcd-WORD, or in ten digits'
+                                        rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                            hostPath:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                              x-kubernetes-validations:
+                              - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                                  of other Pods'
+                                rule: 'false'
+                            ephemeral:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                              x-kubernetes-validations:
+                              - message: 'cannot be set: it could copy a member''s volume; use emptyDir
+                                  or a claim'
+                                rule: 'false'
+                      hostname:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      subdomain:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      dnsPolicy:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      hostNetwork:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      hostPID:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      hostIPC:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      shareProcessNamespace:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: other containers could read the keys'
+                          rule: '!self'
+                      restartPolicy:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: the operator decides when a Pod runs again'
+                          rule: 'false'
+                      activeDeadlineSeconds:
+                        type: integer
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: the operator decides when a Pod ends'
+                          rule: 'false'
+                      terminationGracePeriodSeconds:
+                        type: integer
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: a leader needs this time to hand over'
+                          rule: 'false'
+                      nodeName:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: all members would fail with that node; use nodeSelector
+                            or affinity'
+                          rule: 'false'
+                      readinessGates:
+                        type: array
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: rolling updates depend on the members'' own readiness'
+                          rule: 'false'
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+              jobPodTemplate:
+                description: A partial Pod that is merged over the Pods for this cluster's backups, restore
+                  and recovery. Their container is named backup. Kubernetes only.
+                type: object
+                properties:
+                  metadata:
+                    description: Labels and annotations of the Pods.
+                    type: object
+                    properties:
+                      labels:
+                        description: Additional labels. If you remove one here, it is removed from the
+                          objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                          maxLength: 63
+                      annotations:
+                        description: Additional annotations. If you remove one here, it is removed from
+                          the objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                  spec:
+                    description: Fields as in a Pod's spec. See docs/how-to/pod-templates.md.
+                    type: object
+                    properties:
+                      affinity:
+                        type: object
+                        properties:
+                          nodeAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: object
+                                properties:
+                                  nodeSelectorTerms:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                        matchFields:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    preference:
+                                      type: object
+                                      properties:
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                        matchFields:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                          podAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    labelSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaceSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaces:
+                                      type: array
+                                      items:
+                                        type: string
+                                    matchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    mismatchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    topologyKey:
+                                      type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    podAffinityTerm:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                          podAntiAffinity:
+                            type: object
+                            properties:
+                              requiredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    labelSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaceSelector:
+                                      type: object
+                                      properties:
+                                        matchLabels:
+                                          type: object
+                                          additionalProperties:
+                                            type: string
+                                        matchExpressions:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              key:
+                                                type: string
+                                              operator:
+                                                type: string
+                                              values:
+                                                type: array
+                                                items:
+                                                  type: string
+                                    namespaces:
+                                      type: array
+                                      items:
+                                        type: string
+                                    matchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    mismatchLabelKeys:
+                                      type: array
+                                      items:
+                                        type: string
+                                    topologyKey:
+                                      type: string
+                              preferredDuringSchedulingIgnoredDuringExecution:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    weight:
+                                      type: integer
+                                    podAffinityTerm:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                      topologySpreadConstraints:
+                        type: array
+                        items:
+                          type: object
+                          required:
+                          - topologyKey
+                          properties:
+                            topologyKey:
+                              type: string
+                            whenUnsatisfiable:
+                              type: string
+                            nodeAffinityPolicy:
+                              type: string
+                            nodeTaintsPolicy:
+                              type: string
+                            maxSkew:
+                              type: integer
+                            minDomains:
+                              type: integer
+                            labelSelector:
+                              type: object
+                              properties:
+                                matchLabels:
+                                  type: object
+                                  additionalProperties:
+                                    type: string
+                                matchExpressions:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      operator:
+                                        type: string
+                                      values:
+                                        type: array
+                                        items:
+                                          type: string
+                            matchLabelKeys:
+                              type: array
+                              items:
+                                type: string
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                      tolerations:
+                        type: array
+                        items:
+                          type: object
+                          properties:
+                            key:
+                              type: string
+                            operator:
+                              type: string
+                            value:
+                              type: string
+                            effect:
+                              type: string
+                            tolerationSeconds:
+                              type: integer
+                      priorityClassName:
+                        type: string
+                      runtimeClassName:
+                        type: string
+                      schedulerName:
+                        type: string
+                      securityContext:
+                        type: object
+                        properties:
+                          runAsUser:
+                            type: integer
+                          runAsGroup:
+                            type: integer
+                          runAsNonRoot:
+                            type: boolean
+                          seLinuxOptions:
+                            type: object
+                            properties:
+                              user:
+                                type: string
+                              role:
+                                type: string
+                              type:
+                                type: string
+                              level:
+                                type: string
+                          seccompProfile:
+                            type: object
+                            properties:
+                              type:
+                                type: string
+                              localhostProfile:
+                                type: string
+                          appArmorProfile:
+                            type: object
+                            properties:
+                              type:
+                                type: string
+                              localhostProfile:
+                                type: string
+                          fsGroup:
+                            type: integer
+                          fsGroupChangePolicy:
+                            type: string
+                          supplementalGroupsPolicy:
+                            type: string
+                          supplementalGroups:
+                            type: array
+                            items:
+                              type: integer
+                          sysctls:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                value:
+                                  type: string
+                      serviceAccountName:
+                        type: string
+                        maxLength: 253
+                        minLength: 1
+                      automountServiceAccountToken:
+                        type: boolean
+                      hostUsers:
+                        type: boolean
+                      imagePullSecrets:
+                        type: array
+                        maxItems: 16
+                        items:
+                          type: object
+                          required:
+                          - name
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - message: 'is reserved for the operator''s Secrets: use a name that does
+                                  not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                                  or in ten digits'
+                                rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                      hostAliases:
+                        type: array
+                        items:
+                          type: object
+                          properties:
+                            ip:
+                              type: string
+                            hostnames:
+                              type: array
+                              items:
+                                type: string
+                      dnsConfig:
+                        type: object
+                        properties:
+                          nameservers:
+                            type: array
+                            items:
+                              type: string
+                          searches:
+                            type: array
+                            items:
+                              type: string
+                          options:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                value:
+                                  type: string
+                      containers:
+                        type: array
+                        maxItems: 8
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          x-kubernetes-validations:
+                          - message: 'is the operator''s container, which needs its own image, command,
+                              args, workingDir, ports, lifecycle, probes and restartPolicy: remove them;
+                              spec.image sets the image'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
+                              && !has(self.command) && !has(self.args) && !has(self.workingDir) && !has(self.ports)
+                              && !has(self.lifecycle) && !has(self.startupProbe) && !has(self.livenessProbe)
+                              && !has(self.readinessProbe) && !has(self.restartPolicy)'
+                          - message: 'sets DWCP_*, PYTHON*, LD_* or PATH, which change how DWCP runs:
+                              remove the variable'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.env)
+                              || self.env.all(x, !x.name.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                          - message: 'has an envFrom that could set DWCP_* variables: give it a prefix
+                              such as APP_, or use env'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.envFrom)
+                              || self.envFrom.all(x, has(x.prefix) && x.prefix.endsWith(''_'') && !x.prefix.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                          - message: 'mounts a volume over the data, keys or programs of DWCP: use a path
+                              such as /mnt/NAME'
+                            rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.volumeMounts)
+                              || self.volumeMounts.all(x, !x.mountPath.matches(''^/(data|backup|members|scratch|proc|sys|dev|opt/dwcp|(usr/(local/)?)?(s?bin|lib|lib64))(/|$)|^/((etc|run|var/run)/)?dwcp|^/(etc|run|var|var/run|opt|usr|usr/local)?/?$|^/etc/(hosts|resolv|ld[.]so)|^[^/]|//|/[.][.]?(/|$)''))'
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 63
+                              minLength: 1
+                            image:
+                              type: string
+                            imagePullPolicy:
+                              type: string
+                            workingDir:
+                              type: string
+                            restartPolicy:
+                              type: string
+                            command:
+                              type: array
+                              items:
+                                type: string
+                            args:
+                              type: array
+                              items:
+                                type: string
+                            env:
+                              type: array
+                              maxItems: 64
+                              x-kubernetes-list-map-keys:
+                              - name
+                              x-kubernetes-list-type: map
+                              items:
+                                type: object
+                                required:
+                                - name
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            envFrom:
+                              type: array
+                              maxItems: 16
+                              items:
+                                type: object
+                                properties:
+                                  prefix:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  configMapRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      optional:
+                                        type: boolean
+                                  secretRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        x-kubernetes-validations:
+                                        - message: 'is reserved for the operator''s Secrets: use a name
+                                            that does not end like -client, -client-NAME, -gateway-ca,
+                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                      optional:
+                                        type: boolean
+                            ports:
+                              type: array
+                              items:
+                                type: object
+                                properties:
+                                  name:
+                                    type: string
+                                  containerPort:
+                                    type: integer
+                                  protocol:
+                                    type: string
+                            resources:
+                              type: object
+                              properties:
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                            volumeMounts:
+                              type: array
+                              maxItems: 32
+                              items:
+                                type: object
+                                required:
+                                - name
+                                - mountPath
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  mountPath:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  subPath:
+                                    type: string
+                                  subPathExpr:
+                                    type: string
+                                  readOnly:
+                                    type: boolean
+                            securityContext:
+                              type: object
+                              properties:
+                                runAsUser:
+                                  type: integer
+                                runAsGroup:
+                                  type: integer
+                                runAsNonRoot:
+                                  type: boolean
+                                seLinuxOptions:
+                                  type: object
+                                  properties:
+                                    user:
+                                      type: string
+                                    role:
+                                      type: string
+                                    type:
+                                      type: string
+                                    level:
+                                      type: string
+                                seccompProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                appArmorProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                allowPrivilegeEscalation:
+                                  type: boolean
+                                readOnlyRootFilesystem:
+                                  type: boolean
+                                capabilities:
+                                  type: object
+                                  properties:
+                                    add:
+                                      type: array
+                                      maxItems: 8
+                                      items:
+                                        type: string
+                                        maxLength: 32
+                                        x-kubernetes-validations:
+                                        - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER, SETGID,
+                                            SETUID, NET_BIND_SERVICE'
+                                          rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                            'SETUID', 'NET_BIND_SERVICE']
+                                    drop:
+                                      type: array
+                                      items:
+                                        type: string
+                                privileged:
+                                  type: boolean
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it gives access to the node, and so to the
+                                      Secrets of other Pods'
+                                    rule: '!self'
+                            lifecycle:
+                              type: object
+                              properties:
+                                postStart:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                                preStop:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                            startupProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            livenessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            readinessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                      initContainers:
+                        type: array
+                        maxItems: 8
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          - image
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 63
+                              minLength: 1
+                            image:
+                              type: string
+                            imagePullPolicy:
+                              type: string
+                            workingDir:
+                              type: string
+                            restartPolicy:
+                              type: string
+                            command:
+                              type: array
+                              items:
+                                type: string
+                            args:
+                              type: array
+                              items:
+                                type: string
+                            env:
+                              type: array
+                              maxItems: 64
+                              x-kubernetes-list-map-keys:
+                              - name
+                              x-kubernetes-list-type: map
+                              items:
+                                type: object
+                                required:
+                                - name
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  value:
+                                    type: string
+                                  valueFrom:
+                                    type: object
+                                    properties:
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                                      configMapKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretKeyRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          key:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                            envFrom:
+                              type: array
+                              maxItems: 16
+                              items:
+                                type: object
+                                properties:
+                                  prefix:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  configMapRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      optional:
+                                        type: boolean
+                                  secretRef:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        x-kubernetes-validations:
+                                        - message: 'is reserved for the operator''s Secrets: use a name
+                                            that does not end like -client, -client-NAME, -gateway-ca,
+                                            -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                      optional:
+                                        type: boolean
+                            ports:
+                              type: array
+                              items:
+                                type: object
+                                properties:
+                                  name:
+                                    type: string
+                                  containerPort:
+                                    type: integer
+                                  protocol:
+                                    type: string
+                            resources:
+                              type: object
+                              properties:
+                                requests:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                limits:
+                                  type: object
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                            volumeMounts:
+                              type: array
+                              maxItems: 32
+                              items:
+                                type: object
+                                required:
+                                - name
+                                - mountPath
+                                properties:
+                                  name:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  mountPath:
+                                    type: string
+                                    maxLength: 253
+                                    minLength: 1
+                                  subPath:
+                                    type: string
+                                  subPathExpr:
+                                    type: string
+                                  readOnly:
+                                    type: boolean
+                            securityContext:
+                              type: object
+                              properties:
+                                runAsUser:
+                                  type: integer
+                                runAsGroup:
+                                  type: integer
+                                runAsNonRoot:
+                                  type: boolean
+                                seLinuxOptions:
+                                  type: object
+                                  properties:
+                                    user:
+                                      type: string
+                                    role:
+                                      type: string
+                                    type:
+                                      type: string
+                                    level:
+                                      type: string
+                                seccompProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                appArmorProfile:
+                                  type: object
+                                  properties:
+                                    type:
+                                      type: string
+                                    localhostProfile:
+                                      type: string
+                                allowPrivilegeEscalation:
+                                  type: boolean
+                                readOnlyRootFilesystem:
+                                  type: boolean
+                                capabilities:
+                                  type: object
+                                  properties:
+                                    add:
+                                      type: array
+                                      maxItems: 8
+                                      items:
+                                        type: string
+                                        maxLength: 32
+                                        x-kubernetes-validations:
+                                        - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER, SETGID,
+                                            SETUID, NET_BIND_SERVICE'
+                                          rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                            'SETUID', 'NET_BIND_SERVICE']
+                                    drop:
+                                      type: array
+                                      items:
+                                        type: string
+                                privileged:
+                                  type: boolean
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it gives access to the node, and so to the
+                                      Secrets of other Pods'
+                                    rule: '!self'
+                            lifecycle:
+                              type: object
+                              properties:
+                                postStart:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                                preStop:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    sleep:
+                                      type: object
+                                      properties:
+                                        seconds:
+                                          type: integer
+                            startupProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            livenessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                            readinessProbe:
+                              type: object
+                              properties:
+                                exec:
+                                  type: object
+                                  properties:
+                                    command:
+                                      type: array
+                                      items:
+                                        type: string
+                                httpGet:
+                                  type: object
+                                  properties:
+                                    path:
+                                      type: string
+                                    scheme:
+                                      type: string
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                    httpHeaders:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          value:
+                                            type: string
+                                tcpSocket:
+                                  type: object
+                                  properties:
+                                    port:
+                                      x-kubernetes-int-or-string: true
+                                grpc:
+                                  type: object
+                                  properties:
+                                    port:
+                                      type: integer
+                                    service:
+                                      type: string
+                                initialDelaySeconds:
+                                  type: integer
+                                periodSeconds:
+                                  type: integer
+                                timeoutSeconds:
+                                  type: integer
+                                successThreshold:
+                                  type: integer
+                                failureThreshold:
+                                  type: integer
+                      volumes:
+                        type: array
+                        maxItems: 32
+                        x-kubernetes-list-map-keys:
+                        - name
+                        x-kubernetes-list-type: map
+                        items:
+                          type: object
+                          required:
+                          - name
+                          properties:
+                            name:
+                              type: string
+                              maxLength: 253
+                              x-kubernetes-validations:
+                              - message: 'is the name of one of the operator''s volumes: use another name'
+                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                            emptyDir:
+                              type: object
+                              properties:
+                                medium:
+                                  type: string
+                                sizeLimit:
+                                  x-kubernetes-int-or-string: true
+                            secret:
+                              type: object
+                              properties:
+                                secretName:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is reserved for the operator''s Secrets: use a name that
+                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -0123abcd-WORD, or in ten digits'
+                                    rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                optional:
+                                  type: boolean
+                            configMap:
+                              type: object
+                              properties:
+                                name:
+                                  type: string
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      key:
+                                        type: string
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                optional:
+                                  type: boolean
+                            downwardAPI:
+                              type: object
+                              properties:
+                                defaultMode:
+                                  type: integer
+                                items:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      path:
+                                        type: string
+                                      mode:
+                                        type: integer
+                                      fieldRef:
+                                        type: object
+                                        properties:
+                                          apiVersion:
+                                            type: string
+                                          fieldPath:
+                                            type: string
+                                      resourceFieldRef:
+                                        type: object
+                                        properties:
+                                          containerName:
+                                            type: string
+                                          resource:
+                                            type: string
+                                          divisor:
+                                            x-kubernetes-int-or-string: true
+                            projected:
+                              type: object
+                              properties:
+                                defaultMode:
+                                  type: integer
+                                sources:
+                                  type: array
+                                  maxItems: 16
+                                  items:
+                                    type: object
+                                    properties:
+                                      secret:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                key:
+                                                  type: string
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                          optional:
+                                            type: boolean
+                                      configMap:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                key:
+                                                  type: string
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                          optional:
+                                            type: boolean
+                                      downwardAPI:
+                                        type: object
+                                        properties:
+                                          items:
+                                            type: array
+                                            items:
+                                              type: object
+                                              properties:
+                                                path:
+                                                  type: string
+                                                mode:
+                                                  type: integer
+                                                fieldRef:
+                                                  type: object
+                                                  properties:
+                                                    apiVersion:
+                                                      type: string
+                                                    fieldPath:
+                                                      type: string
+                                                resourceFieldRef:
+                                                  type: object
+                                                  properties:
+                                                    containerName:
+                                                      type: string
+                                                    resource:
+                                                      type: string
+                                                    divisor:
+                                                      x-kubernetes-int-or-string: true
+                                      serviceAccountToken:
+                                        type: object
+                                        properties:
+                                          audience:
+                                            type: string
+                                          expirationSeconds:
+                                            type: integer
+                                          path:
+                                            type: string
+                            persistentVolumeClaim:
+                              type: object
+                              required:
+                              - claimName
+                              properties:
+                                claimName:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is reserved for a member''s volume, which holds its key:
+                                      use another claim'
+                                    rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
+                                readOnly:
+                                  type: boolean
+                            csi:
+                              type: object
+                              properties:
+                                driver:
+                                  type: string
+                                fsType:
+                                  type: string
+                                readOnly:
+                                  type: boolean
+                                volumeAttributes:
+                                  type: object
+                                  additionalProperties:
+                                    type: string
+                                nodePublishSecretRef:
+                                  type: object
+                                  properties:
+                                    name:
+                                      type: string
+                                      maxLength: 253
+                                      x-kubernetes-validations:
+                                      - message: 'is reserved for the operator''s Secrets: use a name
+                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -0123abcd-WORD, or in ten digits'
+                                        rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                            hostPath:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                              x-kubernetes-validations:
+                              - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                                  of other Pods'
+                                rule: 'false'
+                            ephemeral:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                              x-kubernetes-validations:
+                              - message: 'cannot be set: it could copy a member''s volume; use emptyDir
+                                  or a claim'
+                                rule: 'false'
+                      hostname:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      subdomain:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      dnsPolicy:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: members find each other by their names in the cluster''s
+                            DNS'
+                          rule: 'false'
+                      hostNetwork:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      hostPID:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      hostIPC:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                            of other Pods'
+                          rule: '!self'
+                      shareProcessNamespace:
+                        type: boolean
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: other containers could read the keys'
+                          rule: '!self'
+                      restartPolicy:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: the operator decides when a Pod runs again'
+                          rule: 'false'
+                      activeDeadlineSeconds:
+                        type: integer
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: the operator decides when a Pod ends'
+                          rule: 'false'
+                      terminationGracePeriodSeconds:
+                        type: integer
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: a leader needs this time to hand over'
+                          rule: 'false'
+                      nodeName:
+                        type: string
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: all members would fail with that node; use nodeSelector
+                            or affinity'
+                          rule: 'false'
+                      readinessGates:
+                        type: array
+                        x-kubernetes-validations:
+                        - message: 'cannot be set: rolling updates depend on the members'' own readiness'
+                          rule: 'false'
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+              service:
+                description: Labels and annotations of the Services, except for the gateways'. Kubernetes
                   only.
+                type: object
+                properties:
+                  labels:
+                    description: Additional labels. If you remove one here, it is removed from the objects.
+                      Kubernetes only.
+                    type: object
+                    maxProperties: 64
+                    x-kubernetes-validations:
+                    - message: 'has an invalid key: write it like team or example.com/team'
+                      rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                    - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/* or
+                        app.kubernetes.io/name: use another key'
+                      rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                    additionalProperties:
+                      type: string
+                      pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                      maxLength: 63
+                  annotations:
+                    description: Additional annotations. If you remove one here, it is removed from the
+                      objects. Kubernetes only.
+                    type: object
+                    maxProperties: 64
+                    x-kubernetes-validations:
+                    - message: 'has an invalid key: write it like team or example.com/team'
+                      rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                    - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/* or
+                        app.kubernetes.io/name: use another key'
+                      rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                    additionalProperties:
+                      type: string
+                      maxLength: 4096
+              upgrade:
+                description: How a change to the members' Pods is rolled out. Kubernetes only.
                 type: object
                 default: {}
                 properties:
@@ -645,8 +4211,14 @@ spec:
                     description: 'A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it.
                       Renewed certificates take effect without a restart. Absent: DWCP creates the certificates.'
                     type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     maxLength: 253
                     minLength: 1
+                    x-kubernetes-validations:
+                    - message: 'is reserved for the operator''s Secrets: use a name that does not end
+                        like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
+                        digits'
+                      rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                   issuer:
                     description: The cert-manager issuer that creates the Secret.
                     type: object
@@ -708,8 +4280,14 @@ spec:
                           effect without a restart. If the gateways' client is an administrator, the users
                           are also copied to the cluster's stored users.
                         type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
                         minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for the operator''s Secrets: use a name that does not
+                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                            or in ten digits'
+                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       clients:
                         description: Additional clients that users may act as. The gateways get their
                           keys.
@@ -733,8 +4311,14 @@ spec:
                           it. Renewed certificates take effect without a restart. Absent: DWCP creates
                           the certificates.'
                         type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
                         minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for the operator''s Secrets: use a name that does not
+                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                            or in ten digits'
+                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       issuer:
                         description: The cert-manager issuer that creates the Secret.
                         type: object
@@ -860,6 +4444,1784 @@ spec:
                           - type: string
                           minimum: 0
                           x-kubernetes-int-or-string: true
+                  podTemplate:
+                    description: A partial Pod that is merged over the gateways' Pods. Their container
+                      is named gateway.
+                    type: object
+                    properties:
+                      metadata:
+                        description: Labels and annotations of the Pods.
+                        type: object
+                        properties:
+                          labels:
+                            description: Additional labels. If you remove one here, it is removed from
+                              the objects. Kubernetes only.
+                            type: object
+                            maxProperties: 64
+                            x-kubernetes-validations:
+                            - message: 'has an invalid key: write it like team or example.com/team'
+                              rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                            - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                                or app.kubernetes.io/name: use another key'
+                              rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                            additionalProperties:
+                              type: string
+                              pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                              maxLength: 63
+                          annotations:
+                            description: Additional annotations. If you remove one here, it is removed
+                              from the objects. Kubernetes only.
+                            type: object
+                            maxProperties: 64
+                            x-kubernetes-validations:
+                            - message: 'has an invalid key: write it like team or example.com/team'
+                              rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                            - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                                or app.kubernetes.io/name: use another key'
+                              rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                            additionalProperties:
+                              type: string
+                              maxLength: 4096
+                      spec:
+                        description: Fields as in a Pod's spec. See docs/how-to/pod-templates.md.
+                        type: object
+                        properties:
+                          affinity:
+                            type: object
+                            properties:
+                              nodeAffinity:
+                                type: object
+                                properties:
+                                  requiredDuringSchedulingIgnoredDuringExecution:
+                                    type: object
+                                    properties:
+                                      nodeSelectorTerms:
+                                        type: array
+                                        items:
+                                          type: object
+                                          properties:
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                            matchFields:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                  preferredDuringSchedulingIgnoredDuringExecution:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        weight:
+                                          type: integer
+                                        preference:
+                                          type: object
+                                          properties:
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                            matchFields:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                              podAffinity:
+                                type: object
+                                properties:
+                                  requiredDuringSchedulingIgnoredDuringExecution:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                                  preferredDuringSchedulingIgnoredDuringExecution:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        weight:
+                                          type: integer
+                                        podAffinityTerm:
+                                          type: object
+                                          properties:
+                                            labelSelector:
+                                              type: object
+                                              properties:
+                                                matchLabels:
+                                                  type: object
+                                                  additionalProperties:
+                                                    type: string
+                                                matchExpressions:
+                                                  type: array
+                                                  items:
+                                                    type: object
+                                                    properties:
+                                                      key:
+                                                        type: string
+                                                      operator:
+                                                        type: string
+                                                      values:
+                                                        type: array
+                                                        items:
+                                                          type: string
+                                            namespaceSelector:
+                                              type: object
+                                              properties:
+                                                matchLabels:
+                                                  type: object
+                                                  additionalProperties:
+                                                    type: string
+                                                matchExpressions:
+                                                  type: array
+                                                  items:
+                                                    type: object
+                                                    properties:
+                                                      key:
+                                                        type: string
+                                                      operator:
+                                                        type: string
+                                                      values:
+                                                        type: array
+                                                        items:
+                                                          type: string
+                                            namespaces:
+                                              type: array
+                                              items:
+                                                type: string
+                                            matchLabelKeys:
+                                              type: array
+                                              items:
+                                                type: string
+                                            mismatchLabelKeys:
+                                              type: array
+                                              items:
+                                                type: string
+                                            topologyKey:
+                                              type: string
+                              podAntiAffinity:
+                                type: object
+                                properties:
+                                  requiredDuringSchedulingIgnoredDuringExecution:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        labelSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaceSelector:
+                                          type: object
+                                          properties:
+                                            matchLabels:
+                                              type: object
+                                              additionalProperties:
+                                                type: string
+                                            matchExpressions:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  key:
+                                                    type: string
+                                                  operator:
+                                                    type: string
+                                                  values:
+                                                    type: array
+                                                    items:
+                                                      type: string
+                                        namespaces:
+                                          type: array
+                                          items:
+                                            type: string
+                                        matchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        mismatchLabelKeys:
+                                          type: array
+                                          items:
+                                            type: string
+                                        topologyKey:
+                                          type: string
+                                  preferredDuringSchedulingIgnoredDuringExecution:
+                                    type: array
+                                    items:
+                                      type: object
+                                      properties:
+                                        weight:
+                                          type: integer
+                                        podAffinityTerm:
+                                          type: object
+                                          properties:
+                                            labelSelector:
+                                              type: object
+                                              properties:
+                                                matchLabels:
+                                                  type: object
+                                                  additionalProperties:
+                                                    type: string
+                                                matchExpressions:
+                                                  type: array
+                                                  items:
+                                                    type: object
+                                                    properties:
+                                                      key:
+                                                        type: string
+                                                      operator:
+                                                        type: string
+                                                      values:
+                                                        type: array
+                                                        items:
+                                                          type: string
+                                            namespaceSelector:
+                                              type: object
+                                              properties:
+                                                matchLabels:
+                                                  type: object
+                                                  additionalProperties:
+                                                    type: string
+                                                matchExpressions:
+                                                  type: array
+                                                  items:
+                                                    type: object
+                                                    properties:
+                                                      key:
+                                                        type: string
+                                                      operator:
+                                                        type: string
+                                                      values:
+                                                        type: array
+                                                        items:
+                                                          type: string
+                                            namespaces:
+                                              type: array
+                                              items:
+                                                type: string
+                                            matchLabelKeys:
+                                              type: array
+                                              items:
+                                                type: string
+                                            mismatchLabelKeys:
+                                              type: array
+                                              items:
+                                                type: string
+                                            topologyKey:
+                                              type: string
+                          topologySpreadConstraints:
+                            type: array
+                            items:
+                              type: object
+                              required:
+                              - topologyKey
+                              properties:
+                                topologyKey:
+                                  type: string
+                                whenUnsatisfiable:
+                                  type: string
+                                nodeAffinityPolicy:
+                                  type: string
+                                nodeTaintsPolicy:
+                                  type: string
+                                maxSkew:
+                                  type: integer
+                                minDomains:
+                                  type: integer
+                                labelSelector:
+                                  type: object
+                                  properties:
+                                    matchLabels:
+                                      type: object
+                                      additionalProperties:
+                                        type: string
+                                    matchExpressions:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          operator:
+                                            type: string
+                                          values:
+                                            type: array
+                                            items:
+                                              type: string
+                                matchLabelKeys:
+                                  type: array
+                                  items:
+                                    type: string
+                          nodeSelector:
+                            type: object
+                            additionalProperties:
+                              type: string
+                          tolerations:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                key:
+                                  type: string
+                                operator:
+                                  type: string
+                                value:
+                                  type: string
+                                effect:
+                                  type: string
+                                tolerationSeconds:
+                                  type: integer
+                          priorityClassName:
+                            type: string
+                          runtimeClassName:
+                            type: string
+                          schedulerName:
+                            type: string
+                          securityContext:
+                            type: object
+                            properties:
+                              runAsUser:
+                                type: integer
+                              runAsGroup:
+                                type: integer
+                              runAsNonRoot:
+                                type: boolean
+                              seLinuxOptions:
+                                type: object
+                                properties:
+                                  user:
+                                    type: string
+                                  role:
+                                    type: string
+                                  type:
+                                    type: string
+                                  level:
+                                    type: string
+                              seccompProfile:
+                                type: object
+                                properties:
+                                  type:
+                                    type: string
+                                  localhostProfile:
+                                    type: string
+                              appArmorProfile:
+                                type: object
+                                properties:
+                                  type:
+                                    type: string
+                                  localhostProfile:
+                                    type: string
+                              fsGroup:
+                                type: integer
+                              fsGroupChangePolicy:
+                                type: string
+                              supplementalGroupsPolicy:
+                                type: string
+                              supplementalGroups:
+                                type: array
+                                items:
+                                  type: integer
+                              sysctls:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    name:
+                                      type: string
+                                    value:
+                                      type: string
+                          serviceAccountName:
+                            type: string
+                            maxLength: 253
+                            minLength: 1
+                          automountServiceAccountToken:
+                            type: boolean
+                          hostUsers:
+                            type: boolean
+                          imagePullSecrets:
+                            type: array
+                            maxItems: 16
+                            items:
+                              type: object
+                              required:
+                              - name
+                              properties:
+                                name:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is reserved for the operator''s Secrets: use a name that
+                                      does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                      -0123abcd-WORD, or in ten digits'
+                                    rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                          hostAliases:
+                            type: array
+                            items:
+                              type: object
+                              properties:
+                                ip:
+                                  type: string
+                                hostnames:
+                                  type: array
+                                  items:
+                                    type: string
+                          dnsConfig:
+                            type: object
+                            properties:
+                              nameservers:
+                                type: array
+                                items:
+                                  type: string
+                              searches:
+                                type: array
+                                items:
+                                  type: string
+                              options:
+                                type: array
+                                items:
+                                  type: object
+                                  properties:
+                                    name:
+                                      type: string
+                                    value:
+                                      type: string
+                          containers:
+                            type: array
+                            maxItems: 8
+                            x-kubernetes-list-map-keys:
+                            - name
+                            x-kubernetes-list-type: map
+                            items:
+                              type: object
+                              required:
+                              - name
+                              x-kubernetes-validations:
+                              - message: 'is the operator''s container, which needs its own image, command,
+                                  args, workingDir, ports, lifecycle, probes and restartPolicy: remove
+                                  them; spec.image sets the image'
+                                rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.image)
+                                  && !has(self.command) && !has(self.args) && !has(self.workingDir) &&
+                                  !has(self.ports) && !has(self.lifecycle) && !has(self.startupProbe)
+                                  && !has(self.livenessProbe) && !has(self.readinessProbe) && !has(self.restartPolicy)'
+                              - message: 'sets DWCP_*, PYTHON*, LD_* or PATH, which change how DWCP runs:
+                                  remove the variable'
+                                rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.env)
+                                  || self.env.all(x, !x.name.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                              - message: 'has an envFrom that could set DWCP_* variables: give it a prefix
+                                  such as APP_, or use env'
+                                rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.envFrom)
+                                  || self.envFrom.all(x, has(x.prefix) && x.prefix.endsWith(''_'') &&
+                                  !x.prefix.matches(''^(DWCP_|PYTHON|LD_|PATH$)''))'
+                              - message: 'mounts a volume over the data, keys or programs of DWCP: use
+                                  a path such as /mnt/NAME'
+                                rule: '!(self.name in [''replica'', ''gateway'', ''backup'']) || !has(self.volumeMounts)
+                                  || self.volumeMounts.all(x, !x.mountPath.matches(''^/(data|backup|members|scratch|proc|sys|dev|opt/dwcp|(usr/(local/)?)?(s?bin|lib|lib64))(/|$)|^/((etc|run|var/run)/)?dwcp|^/(etc|run|var|var/run|opt|usr|usr/local)?/?$|^/etc/(hosts|resolv|ld[.]so)|^[^/]|//|/[.][.]?(/|$)''))'
+                              properties:
+                                name:
+                                  type: string
+                                  maxLength: 63
+                                  minLength: 1
+                                image:
+                                  type: string
+                                imagePullPolicy:
+                                  type: string
+                                workingDir:
+                                  type: string
+                                restartPolicy:
+                                  type: string
+                                command:
+                                  type: array
+                                  items:
+                                    type: string
+                                args:
+                                  type: array
+                                  items:
+                                    type: string
+                                env:
+                                  type: array
+                                  maxItems: 64
+                                  x-kubernetes-list-map-keys:
+                                  - name
+                                  x-kubernetes-list-type: map
+                                  items:
+                                    type: object
+                                    required:
+                                    - name
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      value:
+                                        type: string
+                                      valueFrom:
+                                        type: object
+                                        properties:
+                                          fieldRef:
+                                            type: object
+                                            properties:
+                                              apiVersion:
+                                                type: string
+                                              fieldPath:
+                                                type: string
+                                          resourceFieldRef:
+                                            type: object
+                                            properties:
+                                              containerName:
+                                                type: string
+                                              resource:
+                                                type: string
+                                              divisor:
+                                                x-kubernetes-int-or-string: true
+                                          configMapKeyRef:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              key:
+                                                type: string
+                                              optional:
+                                                type: boolean
+                                          secretKeyRef:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                                maxLength: 253
+                                                x-kubernetes-validations:
+                                                - message: 'is reserved for the operator''s Secrets: use
+                                                    a name that does not end like -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
+                                                    digits'
+                                                  rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                              key:
+                                                type: string
+                                              optional:
+                                                type: boolean
+                                envFrom:
+                                  type: array
+                                  maxItems: 16
+                                  items:
+                                    type: object
+                                    properties:
+                                      prefix:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      configMapRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          optional:
+                                            type: boolean
+                                ports:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      containerPort:
+                                        type: integer
+                                      protocol:
+                                        type: string
+                                resources:
+                                  type: object
+                                  properties:
+                                    requests:
+                                      type: object
+                                      additionalProperties:
+                                        x-kubernetes-int-or-string: true
+                                    limits:
+                                      type: object
+                                      additionalProperties:
+                                        x-kubernetes-int-or-string: true
+                                volumeMounts:
+                                  type: array
+                                  maxItems: 32
+                                  items:
+                                    type: object
+                                    required:
+                                    - name
+                                    - mountPath
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      mountPath:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      subPath:
+                                        type: string
+                                      subPathExpr:
+                                        type: string
+                                      readOnly:
+                                        type: boolean
+                                securityContext:
+                                  type: object
+                                  properties:
+                                    runAsUser:
+                                      type: integer
+                                    runAsGroup:
+                                      type: integer
+                                    runAsNonRoot:
+                                      type: boolean
+                                    seLinuxOptions:
+                                      type: object
+                                      properties:
+                                        user:
+                                          type: string
+                                        role:
+                                          type: string
+                                        type:
+                                          type: string
+                                        level:
+                                          type: string
+                                    seccompProfile:
+                                      type: object
+                                      properties:
+                                        type:
+                                          type: string
+                                        localhostProfile:
+                                          type: string
+                                    appArmorProfile:
+                                      type: object
+                                      properties:
+                                        type:
+                                          type: string
+                                        localhostProfile:
+                                          type: string
+                                    allowPrivilegeEscalation:
+                                      type: boolean
+                                    readOnlyRootFilesystem:
+                                      type: boolean
+                                    capabilities:
+                                      type: object
+                                      properties:
+                                        add:
+                                          type: array
+                                          maxItems: 8
+                                          items:
+                                            type: string
+                                            maxLength: 32
+                                            x-kubernetes-validations:
+                                            - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER,
+                                                SETGID, SETUID, NET_BIND_SERVICE'
+                                              rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                                'SETUID', 'NET_BIND_SERVICE']
+                                        drop:
+                                          type: array
+                                          items:
+                                            type: string
+                                    privileged:
+                                      type: boolean
+                                      x-kubernetes-validations:
+                                      - message: 'cannot be set: it gives access to the node, and so to
+                                          the Secrets of other Pods'
+                                        rule: '!self'
+                                lifecycle:
+                                  type: object
+                                  properties:
+                                    postStart:
+                                      type: object
+                                      properties:
+                                        exec:
+                                          type: object
+                                          properties:
+                                            command:
+                                              type: array
+                                              items:
+                                                type: string
+                                        httpGet:
+                                          type: object
+                                          properties:
+                                            path:
+                                              type: string
+                                            scheme:
+                                              type: string
+                                            port:
+                                              x-kubernetes-int-or-string: true
+                                            httpHeaders:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  name:
+                                                    type: string
+                                                  value:
+                                                    type: string
+                                        sleep:
+                                          type: object
+                                          properties:
+                                            seconds:
+                                              type: integer
+                                    preStop:
+                                      type: object
+                                      properties:
+                                        exec:
+                                          type: object
+                                          properties:
+                                            command:
+                                              type: array
+                                              items:
+                                                type: string
+                                        httpGet:
+                                          type: object
+                                          properties:
+                                            path:
+                                              type: string
+                                            scheme:
+                                              type: string
+                                            port:
+                                              x-kubernetes-int-or-string: true
+                                            httpHeaders:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  name:
+                                                    type: string
+                                                  value:
+                                                    type: string
+                                        sleep:
+                                          type: object
+                                          properties:
+                                            seconds:
+                                              type: integer
+                                startupProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                                livenessProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                                readinessProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                          initContainers:
+                            type: array
+                            maxItems: 8
+                            x-kubernetes-list-map-keys:
+                            - name
+                            x-kubernetes-list-type: map
+                            items:
+                              type: object
+                              required:
+                              - name
+                              - image
+                              properties:
+                                name:
+                                  type: string
+                                  maxLength: 63
+                                  minLength: 1
+                                image:
+                                  type: string
+                                imagePullPolicy:
+                                  type: string
+                                workingDir:
+                                  type: string
+                                restartPolicy:
+                                  type: string
+                                command:
+                                  type: array
+                                  items:
+                                    type: string
+                                args:
+                                  type: array
+                                  items:
+                                    type: string
+                                env:
+                                  type: array
+                                  maxItems: 64
+                                  x-kubernetes-list-map-keys:
+                                  - name
+                                  x-kubernetes-list-type: map
+                                  items:
+                                    type: object
+                                    required:
+                                    - name
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      value:
+                                        type: string
+                                      valueFrom:
+                                        type: object
+                                        properties:
+                                          fieldRef:
+                                            type: object
+                                            properties:
+                                              apiVersion:
+                                                type: string
+                                              fieldPath:
+                                                type: string
+                                          resourceFieldRef:
+                                            type: object
+                                            properties:
+                                              containerName:
+                                                type: string
+                                              resource:
+                                                type: string
+                                              divisor:
+                                                x-kubernetes-int-or-string: true
+                                          configMapKeyRef:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              key:
+                                                type: string
+                                              optional:
+                                                type: boolean
+                                          secretKeyRef:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                                maxLength: 253
+                                                x-kubernetes-validations:
+                                                - message: 'is reserved for the operator''s Secrets: use
+                                                    a name that does not end like -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
+                                                    digits'
+                                                  rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                              key:
+                                                type: string
+                                              optional:
+                                                type: boolean
+                                envFrom:
+                                  type: array
+                                  maxItems: 16
+                                  items:
+                                    type: object
+                                    properties:
+                                      prefix:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      configMapRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                          optional:
+                                            type: boolean
+                                      secretRef:
+                                        type: object
+                                        properties:
+                                          name:
+                                            type: string
+                                            maxLength: 253
+                                            x-kubernetes-validations:
+                                            - message: 'is reserved for the operator''s Secrets: use a
+                                                name that does not end like -client, -client-NAME, -gateway-ca,
+                                                -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                          optional:
+                                            type: boolean
+                                ports:
+                                  type: array
+                                  items:
+                                    type: object
+                                    properties:
+                                      name:
+                                        type: string
+                                      containerPort:
+                                        type: integer
+                                      protocol:
+                                        type: string
+                                resources:
+                                  type: object
+                                  properties:
+                                    requests:
+                                      type: object
+                                      additionalProperties:
+                                        x-kubernetes-int-or-string: true
+                                    limits:
+                                      type: object
+                                      additionalProperties:
+                                        x-kubernetes-int-or-string: true
+                                volumeMounts:
+                                  type: array
+                                  maxItems: 32
+                                  items:
+                                    type: object
+                                    required:
+                                    - name
+                                    - mountPath
+                                    properties:
+                                      name:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      mountPath:
+                                        type: string
+                                        maxLength: 253
+                                        minLength: 1
+                                      subPath:
+                                        type: string
+                                      subPathExpr:
+                                        type: string
+                                      readOnly:
+                                        type: boolean
+                                securityContext:
+                                  type: object
+                                  properties:
+                                    runAsUser:
+                                      type: integer
+                                    runAsGroup:
+                                      type: integer
+                                    runAsNonRoot:
+                                      type: boolean
+                                    seLinuxOptions:
+                                      type: object
+                                      properties:
+                                        user:
+                                          type: string
+                                        role:
+                                          type: string
+                                        type:
+                                          type: string
+                                        level:
+                                          type: string
+                                    seccompProfile:
+                                      type: object
+                                      properties:
+                                        type:
+                                          type: string
+                                        localhostProfile:
+                                          type: string
+                                    appArmorProfile:
+                                      type: object
+                                      properties:
+                                        type:
+                                          type: string
+                                        localhostProfile:
+                                          type: string
+                                    allowPrivilegeEscalation:
+                                      type: boolean
+                                    readOnlyRootFilesystem:
+                                      type: boolean
+                                    capabilities:
+                                      type: object
+                                      properties:
+                                        add:
+                                          type: array
+                                          maxItems: 8
+                                          items:
+                                            type: string
+                                            maxLength: 32
+                                            x-kubernetes-validations:
+                                            - message: 'is not allowed: use CHOWN, DAC_OVERRIDE, FOWNER,
+                                                SETGID, SETUID, NET_BIND_SERVICE'
+                                              rule: self in ['CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'SETGID',
+                                                'SETUID', 'NET_BIND_SERVICE']
+                                        drop:
+                                          type: array
+                                          items:
+                                            type: string
+                                    privileged:
+                                      type: boolean
+                                      x-kubernetes-validations:
+                                      - message: 'cannot be set: it gives access to the node, and so to
+                                          the Secrets of other Pods'
+                                        rule: '!self'
+                                lifecycle:
+                                  type: object
+                                  properties:
+                                    postStart:
+                                      type: object
+                                      properties:
+                                        exec:
+                                          type: object
+                                          properties:
+                                            command:
+                                              type: array
+                                              items:
+                                                type: string
+                                        httpGet:
+                                          type: object
+                                          properties:
+                                            path:
+                                              type: string
+                                            scheme:
+                                              type: string
+                                            port:
+                                              x-kubernetes-int-or-string: true
+                                            httpHeaders:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  name:
+                                                    type: string
+                                                  value:
+                                                    type: string
+                                        sleep:
+                                          type: object
+                                          properties:
+                                            seconds:
+                                              type: integer
+                                    preStop:
+                                      type: object
+                                      properties:
+                                        exec:
+                                          type: object
+                                          properties:
+                                            command:
+                                              type: array
+                                              items:
+                                                type: string
+                                        httpGet:
+                                          type: object
+                                          properties:
+                                            path:
+                                              type: string
+                                            scheme:
+                                              type: string
+                                            port:
+                                              x-kubernetes-int-or-string: true
+                                            httpHeaders:
+                                              type: array
+                                              items:
+                                                type: object
+                                                properties:
+                                                  name:
+                                                    type: string
+                                                  value:
+                                                    type: string
+                                        sleep:
+                                          type: object
+                                          properties:
+                                            seconds:
+                                              type: integer
+                                startupProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                                livenessProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                                readinessProbe:
+                                  type: object
+                                  properties:
+                                    exec:
+                                      type: object
+                                      properties:
+                                        command:
+                                          type: array
+                                          items:
+                                            type: string
+                                    httpGet:
+                                      type: object
+                                      properties:
+                                        path:
+                                          type: string
+                                        scheme:
+                                          type: string
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                        httpHeaders:
+                                          type: array
+                                          items:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              value:
+                                                type: string
+                                    tcpSocket:
+                                      type: object
+                                      properties:
+                                        port:
+                                          x-kubernetes-int-or-string: true
+                                    grpc:
+                                      type: object
+                                      properties:
+                                        port:
+                                          type: integer
+                                        service:
+                                          type: string
+                                    initialDelaySeconds:
+                                      type: integer
+                                    periodSeconds:
+                                      type: integer
+                                    timeoutSeconds:
+                                      type: integer
+                                    successThreshold:
+                                      type: integer
+                                    failureThreshold:
+                                      type: integer
+                          volumes:
+                            type: array
+                            maxItems: 32
+                            x-kubernetes-list-map-keys:
+                            - name
+                            x-kubernetes-list-type: map
+                            items:
+                              type: object
+                              required:
+                              - name
+                              properties:
+                                name:
+                                  type: string
+                                  maxLength: 253
+                                  x-kubernetes-validations:
+                                  - message: 'is the name of one of the operator''s volumes: use another
+                                      name'
+                                    rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                                emptyDir:
+                                  type: object
+                                  properties:
+                                    medium:
+                                      type: string
+                                    sizeLimit:
+                                      x-kubernetes-int-or-string: true
+                                secret:
+                                  type: object
+                                  properties:
+                                    secretName:
+                                      type: string
+                                      maxLength: 253
+                                      x-kubernetes-validations:
+                                      - message: 'is reserved for the operator''s Secrets: use a name
+                                          that does not end like -client, -client-NAME, -gateway-ca, -gateway-tls,
+                                          -0123abcd-WORD, or in ten digits'
+                                        rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                    defaultMode:
+                                      type: integer
+                                    items:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          path:
+                                            type: string
+                                          mode:
+                                            type: integer
+                                    optional:
+                                      type: boolean
+                                configMap:
+                                  type: object
+                                  properties:
+                                    name:
+                                      type: string
+                                    defaultMode:
+                                      type: integer
+                                    items:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          key:
+                                            type: string
+                                          path:
+                                            type: string
+                                          mode:
+                                            type: integer
+                                    optional:
+                                      type: boolean
+                                downwardAPI:
+                                  type: object
+                                  properties:
+                                    defaultMode:
+                                      type: integer
+                                    items:
+                                      type: array
+                                      items:
+                                        type: object
+                                        properties:
+                                          path:
+                                            type: string
+                                          mode:
+                                            type: integer
+                                          fieldRef:
+                                            type: object
+                                            properties:
+                                              apiVersion:
+                                                type: string
+                                              fieldPath:
+                                                type: string
+                                          resourceFieldRef:
+                                            type: object
+                                            properties:
+                                              containerName:
+                                                type: string
+                                              resource:
+                                                type: string
+                                              divisor:
+                                                x-kubernetes-int-or-string: true
+                                projected:
+                                  type: object
+                                  properties:
+                                    defaultMode:
+                                      type: integer
+                                    sources:
+                                      type: array
+                                      maxItems: 16
+                                      items:
+                                        type: object
+                                        properties:
+                                          secret:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                                maxLength: 253
+                                                x-kubernetes-validations:
+                                                - message: 'is reserved for the operator''s Secrets: use
+                                                    a name that does not end like -client, -client-NAME,
+                                                    -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
+                                                    digits'
+                                                  rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                              items:
+                                                type: array
+                                                items:
+                                                  type: object
+                                                  properties:
+                                                    key:
+                                                      type: string
+                                                    path:
+                                                      type: string
+                                                    mode:
+                                                      type: integer
+                                              optional:
+                                                type: boolean
+                                          configMap:
+                                            type: object
+                                            properties:
+                                              name:
+                                                type: string
+                                              items:
+                                                type: array
+                                                items:
+                                                  type: object
+                                                  properties:
+                                                    key:
+                                                      type: string
+                                                    path:
+                                                      type: string
+                                                    mode:
+                                                      type: integer
+                                              optional:
+                                                type: boolean
+                                          downwardAPI:
+                                            type: object
+                                            properties:
+                                              items:
+                                                type: array
+                                                items:
+                                                  type: object
+                                                  properties:
+                                                    path:
+                                                      type: string
+                                                    mode:
+                                                      type: integer
+                                                    fieldRef:
+                                                      type: object
+                                                      properties:
+                                                        apiVersion:
+                                                          type: string
+                                                        fieldPath:
+                                                          type: string
+                                                    resourceFieldRef:
+                                                      type: object
+                                                      properties:
+                                                        containerName:
+                                                          type: string
+                                                        resource:
+                                                          type: string
+                                                        divisor:
+                                                          x-kubernetes-int-or-string: true
+                                          serviceAccountToken:
+                                            type: object
+                                            properties:
+                                              audience:
+                                                type: string
+                                              expirationSeconds:
+                                                type: integer
+                                              path:
+                                                type: string
+                                persistentVolumeClaim:
+                                  type: object
+                                  required:
+                                  - claimName
+                                  properties:
+                                    claimName:
+                                      type: string
+                                      maxLength: 253
+                                      x-kubernetes-validations:
+                                      - message: 'is reserved for a member''s volume, which holds its
+                                          key: use another claim'
+                                        rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
+                                    readOnly:
+                                      type: boolean
+                                csi:
+                                  type: object
+                                  properties:
+                                    driver:
+                                      type: string
+                                    fsType:
+                                      type: string
+                                    readOnly:
+                                      type: boolean
+                                    volumeAttributes:
+                                      type: object
+                                      additionalProperties:
+                                        type: string
+                                    nodePublishSecretRef:
+                                      type: object
+                                      properties:
+                                        name:
+                                          type: string
+                                          maxLength: 253
+                                          x-kubernetes-validations:
+                                          - message: 'is reserved for the operator''s Secrets: use a name
+                                              that does not end like -client, -client-NAME, -gateway-ca,
+                                              -gateway-tls, -0123abcd-WORD, or in ten digits'
+                                            rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
+                                hostPath:
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it gives access to the node, and so to the
+                                      Secrets of other Pods'
+                                    rule: 'false'
+                                ephemeral:
+                                  type: object
+                                  x-kubernetes-preserve-unknown-fields: true
+                                  x-kubernetes-validations:
+                                  - message: 'cannot be set: it could copy a member''s volume; use emptyDir
+                                      or a claim'
+                                    rule: 'false'
+                          hostname:
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: members find each other by their names in the cluster''s
+                                DNS'
+                              rule: 'false'
+                          subdomain:
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: members find each other by their names in the cluster''s
+                                DNS'
+                              rule: 'false'
+                          dnsPolicy:
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: members find each other by their names in the cluster''s
+                                DNS'
+                              rule: 'false'
+                          hostNetwork:
+                            type: boolean
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                                of other Pods'
+                              rule: '!self'
+                          hostPID:
+                            type: boolean
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                                of other Pods'
+                              rule: '!self'
+                          hostIPC:
+                            type: boolean
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: it gives access to the node, and so to the Secrets
+                                of other Pods'
+                              rule: '!self'
+                          shareProcessNamespace:
+                            type: boolean
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: other containers could read the keys'
+                              rule: '!self'
+                          restartPolicy:
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: the operator decides when a Pod runs again'
+                              rule: 'false'
+                          activeDeadlineSeconds:
+                            type: integer
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: the operator decides when a Pod ends'
+                              rule: 'false'
+                          terminationGracePeriodSeconds:
+                            type: integer
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: a leader needs this time to hand over'
+                              rule: 'false'
+                          nodeName:
+                            type: string
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: all members would fail with that node; use nodeSelector
+                                or affinity'
+                              rule: 'false'
+                          readinessGates:
+                            type: array
+                            x-kubernetes-validations:
+                            - message: 'cannot be set: rolling updates depend on the members'' own readiness'
+                              rule: 'false'
+                            items:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
               logRetention:
                 description: 'How much old log each member keeps on its volume for incremental backups,
                   such as 256Mi. Absent: none. A change restarts members one at a time.'
@@ -882,8 +6244,13 @@ spec:
                       claim:
                         description: PersistentVolumeClaim with the backups. Kubernetes only.
                         type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
                         minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for a member''s volume, which holds its key: use another
+                            claim'
+                          rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                       s3:
                         description: S3-compatible store with the backups, instead of a claim. Kubernetes
                           only.
@@ -915,14 +6282,26 @@ spec:
                               also have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the
                               store's certificate.
                             type: string
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             maxLength: 253
                             minLength: 1
+                            x-kubernetes-validations:
+                            - message: 'is reserved for the operator''s Secrets: use a name that does
+                                not end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                                or in ten digits'
+                              rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       keySecretName:
                         description: 'Secret whose backup.key is the encryption key, from `dwcp backup
                           keygen`. Absent: the backups are not encrypted. Kubernetes only.'
                         type: string
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
                         minLength: 1
+                        x-kubernetes-validations:
+                        - message: 'is reserved for the operator''s Secrets: use a name that does not
+                            end like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD,
+                            or in ten digits'
+                          rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       file:
                         description: Path of the backup on the claim's volume, below s3.url or, for local
                           clusters, on this machine.
@@ -1300,49 +6679,6 @@ spec:
                         type: object
                         default: {}
                         properties:
-                          nodeSelector:
-                            description: Labels of the nodes on which members may run.
-                            type: object
-                            additionalProperties:
-                              type: string
-                              maxLength: 63
-                          tolerations:
-                            description: Taints of nodes that members tolerate.
-                            type: array
-                            default: []
-                            maxItems: 32
-                            items:
-                              description: A node taint that members tolerate, as in a Pod.
-                              type: object
-                              properties:
-                                key:
-                                  description: 'The taint''s key. If absent, with operator Exists: every
-                                    taint.'
-                                  type: string
-                                  maxLength: 316
-                                operator:
-                                  description: Whether the taint's value matters.
-                                  type: string
-                                  default: Equal
-                                  enum:
-                                  - Exists
-                                  - Equal
-                                value:
-                                  description: The taint's value, with operator Equal.
-                                  type: string
-                                  maxLength: 63
-                                effect:
-                                  description: 'The taint''s effect. Absent: every effect.'
-                                  type: string
-                                  enum:
-                                  - NoSchedule
-                                  - PreferNoSchedule
-                                  - NoExecute
-                          priorityClassName:
-                            description: PriorityClass of the members.
-                            type: string
-                            maxLength: 253
-                            minLength: 1
                           zones:
                             description: Zones to which members are assigned round-robin. A cluster of
                               four on four zones survives the loss of any zone. If absent, members are
@@ -1382,6 +6718,11 @@ spec:
                             enum:
                             - Preferred
                             - Required
+                      podTemplate:
+                        description: The members' template.
+                        type: object
+                        x-kubernetes-map-type: atomic
+                        x-kubernetes-preserve-unknown-fields: true
                       features:
                         description: Parts of mode detection, each for a percentage of the members.
                         type: object

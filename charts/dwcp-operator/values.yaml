@@ -23,6 +23,13 @@ replicas: 1
 # Manage only the clusters in these namespaces, and get rights only there. Default: all namespaces.
 namespaces: []
 
+# The images that a DWCPCluster may name, in spec.image and in its templates, such as
+# "registry.example.com/dwcp:*". The operator's own image is always allowed. [] allows no other.
+allowedImages: ["*"]
+# The fields that pod templates may set, such as [labels, annotations, affinity, tolerations].
+# [] forbids templates.
+allowedTemplateFields: ["*"]
+
 # Access mode of new volumes. ReadWriteOncePod prevents two Pods from using one volume. Use it if
 # your storage driver supports it.
 volumeAccessMode: ReadWriteOnce

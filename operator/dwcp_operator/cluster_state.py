@@ -49,6 +49,8 @@ class ClusterState:
     gateway: GatewayStatus | None = None
     certificates: Mapping[tuple[str, str], Validity] = field(default_factory=dict)
     """The certificates in use, by the name of their Secret and file."""
+    refusals: tuple[str, ...] = ()
+    """Why the platform refuses the resource's image or templates."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,10 @@ class StoreError(ActionError):
     """Keys or the genesis are missing, damaged or from another cluster. Users must restore them."""
 
 
+class RefusedError(ActionError):
+    """The operator or Kubernetes does not allow a Pod. Users must change the resource."""
+
+
 class UnreadableError(Exception):
     """The resource contains something that this version cannot read."""
 

@@ -139,6 +139,8 @@ class KubeCluster:
         for pod in await self._pods():
             for container in pod["status"].get("containerStatuses", ()):
                 ended = container.get("lastState", {}).get("terminated")
+                if container["name"] != "replica":
+                    continue  # a sidecar
                 if ended is None or ended["containerID"] in self._ended:
                     continue
                 self._ended.add(ended["containerID"])

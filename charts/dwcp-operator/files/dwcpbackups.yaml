@@ -35,8 +35,12 @@ spec:
               claim:
                 description: PersistentVolumeClaim with the backups. Kubernetes only.
                 type: string
+                pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 maxLength: 253
                 minLength: 1
+                x-kubernetes-validations:
+                - message: 'is reserved for a member''s volume, which holds its key: use another claim'
+                  rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
               s3:
                 description: S3-compatible store with the backups, instead of a claim. Kubernetes only.
                 type: object
@@ -65,14 +69,25 @@ spec:
                     description: Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may also
                       have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the store's certificate.
                     type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     maxLength: 253
                     minLength: 1
+                    x-kubernetes-validations:
+                    - message: 'is reserved for the operator''s Secrets: use a name that does not end
+                        like -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten
+                        digits'
+                      rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               keySecretName:
                 description: 'Secret whose backup.key is the encryption key, from `dwcp backup keygen`.
                   Absent: the backups are not encrypted. Kubernetes only.'
                 type: string
+                pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 maxLength: 253
                 minLength: 1
+                x-kubernetes-validations:
+                - message: 'is reserved for the operator''s Secrets: use a name that does not end like
+                    -client, -client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits'
+                  rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               cluster:
                 description: Name of the DWCPCluster, in the same namespace.
                 type: string

@@ -61,6 +61,10 @@ spec:
             {{- end }}
             - name: DWCP_NAMESPACES
               value: {{ join "," .Values.namespaces | quote }}
+            - name: DWCP_ALLOWED_IMAGES
+              value: {{ join "," .Values.allowedImages | quote }}
+            - name: DWCP_ALLOWED_TEMPLATE_FIELDS
+              value: {{ join "," .Values.allowedTemplateFields | quote }}
             - name: DWCP_VOLUME_ACCESS_MODE
               value: {{ .Values.volumeAccessMode }}
           ports:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import Final
 
 from dwcp.identity import KeyFileError
@@ -12,7 +13,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.member_changes import MemberChanges
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.errors import ActionError
+from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, roll_reason
@@ -109,13 +110,20 @@ class Executor:
         return self._genesis.published and member not in self._platform.state.joining
 
     async def _start(self, member: str, seen: Situation, target: Rollout) -> None:
+        """Start a member. A refused revision must not keep it down, so use the last one then."""
         change = wanted_change(seen.desired, seen.observed)
-        await self._platform.start_member(
+        start = partial(
+            self._platform.start_member,
             member,
-            target.template,
             published=self._knows(member),
             next_members=change.members if change is not None and change.joining else (),
         )
+        try:
+            await start(target.template)
+        except RefusedError:
+            if target.stable is None or target.settled:
+                raise
+            await start(target.stable)
 
     async def _restart(self, member: str, seen: Situation, target: Rollout) -> None:
         reason = roll_reason(target, seen.observed.member(member))

@@ -41,6 +41,7 @@ from dwcp_operator.resource.cluster import (
     MembershipStatus,
 )
 from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
+from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
@@ -364,7 +365,9 @@ class Reconciler:
         status = status.model_copy(update={**update, **keys})
         expiring = certificate_concerns(certificates, time.time())
         lost = (*self._platform.concerns(seen), *self._executor.clients.concerns())
-        for concern in (*self._admin_key.concerns(admin_key), *lost, *expiring, *state.concerns):
+        refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in state.refusals]
+        concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
+        for concern in (*concerns, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
             if status.summary == "Healthy":
                 status = status.model_copy(update={"summary": concern.summary})
@@ -396,7 +399,8 @@ class Reconciler:
     def _lasting_trouble(self, seen: Situation) -> str:
         """Problems that have lasted several rounds: failed steps, and unverifiable members."""
         now_s = time.monotonic()
-        ages_s = dict.fromkeys(self._executor.failures.values(), 0.0)
+        refusals = self._platform.state.refusals  # the status has them already
+        ages_s = {t: 0.0 for t in self._executor.failures.values() if not t.endswith(refusals)}
         for name, text in self._observer.problems.items():
             member = seen.observed.member(name)
             ages_s[text] = STARTING_S if member.running and not member.serving else 0.0

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -18,15 +19,16 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.errors import StoreError, UnreadableError
-from dwcp_operator.kube.api import BACKUP, CLUSTER, POD, SECRET, ApiError
+from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
+from dwcp_operator.kube.admission import Admission
+from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.credentials import admin_of
-from dwcp_operator.kube.member_state import container_status, has_ended, is_terminating
+from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
-from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.kube.platform import Settings
-from dwcp_operator.kube.snapshot import subject_of
+from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
 from dwcp_operator.plan.observation import CauseReason
@@ -122,8 +124,7 @@ class BackupReconciler:
         if is_terminating(pod):
             return
         before = _status_of(raw)
-        # A sidecar can keep the Pod running, or make it fail, after the backup is complete.
-        ended = container_status(pod, build.CONTAINER).get("state", {}).get("terminated", {})
+        ended = container_exit(pod, build.CONTAINER)
         late = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and late is None:
             if (cause := await cause_of(self._writer.api, pod)) is not None:
@@ -204,6 +205,7 @@ class BackupReconciler:
         stamp = int(time.time())
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
+            await self._admit(subject, wanted)
             permit = _permit(admin_of(admin).key, bytes.fromhex(genesis))
             secret = await self._writer.create(build.permit(attempt, permit))
             try:
@@ -212,7 +214,7 @@ class BackupReconciler:
             except (ApiError, TakenError):
                 await self._writer.delete(secret)  # each retry would leave another one behind
                 raise
-        except (StoreError, TakenError) as error:
+        except (RefusedError, StoreError, TakenError) as error:
             return str(error)
         except ApiError as error:
             if not error.is_refusal:
@@ -220,6 +222,18 @@ class BackupReconciler:
             # Each attempt has a new name. A new message would wake this loop again at once.
             return str(error).replace(attempt.name, f"{self._name}-*")
         return None
+
+    async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
+        """Raise RefusedError unless the Pod's template and volumes are allowed."""
+        api, source = self._writer.api, wanted.spec.from_volume
+        await Admission(api, self._settings.pod, subject).job(wanted.spec.claim)
+        if source is not None:
+            claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
+            if claim is None or not is_ours(subject, claim):
+                raise RefusedError(
+                    f"{subject.name} has no volume of {source.member}: set "
+                    "spec.fromVolume.member to one of its members"
+                )
 
     async def _write_status(
         self,
@@ -305,7 +319,7 @@ def _stuck(pod: Object) -> str | None:
     return f"its Pod has not ended after {deadline_s} s: {'; '.join(why)}"
 
 
-def _outcome(ended: Object) -> dict[str, Any]:
+def _outcome(ended: Mapping[str, Any]) -> dict[str, Any]:
     """Parse the termination message of a container."""
     try:
         parsed = json.loads(ended.get("message") or "{}")

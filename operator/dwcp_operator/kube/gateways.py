@@ -9,6 +9,7 @@ from datetime import datetime
 from enum import StrEnum
 
 from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret
@@ -197,6 +198,11 @@ class Gateways:
             if name not in snapshot.given and is_being_issued(snapshot, subject.gateway_name):
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
+        await Admission(self._writer.api, self._settings, subject).gateway()
+        # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
+        mounted = (subject.client_secret(client) for client in build.clients(subject, asked))
+        if not all(snapshot.find(SECRET, secret) for secret in mounted):
+            return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
         annotations = _rotation_annotations(snapshot, build.clients(subject, asked))
         body = build.deployment(subject, asked, self._settings, annotations)

@@ -75,6 +75,12 @@ def container_status(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     return next((status for status in statuses if status["name"] == name), {})
 
 
+def container_exit(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """How a container has ended; empty if it has not. A sidecar can keep its Pod running."""
+    ended: Mapping[str, Any] = container_status(pod, name).get("state", {}).get("terminated", {})
+    return ended
+
+
 def termination_message(pod: Mapping[str, Any], container: str) -> str:
     """The last termination message of a Pod's container."""
     for state in ("state", "lastState"):

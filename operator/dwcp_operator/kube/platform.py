@@ -25,8 +25,9 @@ from dwcp_operator.cluster_state import (
     ServedBackup,
     StoredGenesis,
 )
-from dwcp_operator.errors import ActionError, StoreError, UndecidedError
+from dwcp_operator.errors import ActionError, RefusedError, StoreError, UndecidedError
 from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, takeover
+from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -125,6 +126,7 @@ class KubePlatform:
         self._new_claims: set[str] = set()
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
+        self._refusals: tuple[str, ...] = ()
 
     @property
     def _current(self) -> Snapshot:
@@ -134,6 +136,9 @@ class KubePlatform:
     @property
     def _subject(self) -> Subject:
         return self._current.subject
+
+    def _admission(self, subject: Subject) -> Admission:
+        return Admission(self._writer.api, self._settings.pod, subject)
 
     # --- the resource ----------------------------------------------------------------------------
 
@@ -152,6 +157,7 @@ class KubePlatform:
             storage_size=_storage_size(snapshot),
             gateway=gateway_status(snapshot),
             certificates=credentials.certificates(snapshot, time.time()),
+            refusals=self._refusals,
         )
 
     async def read(self) -> bool:
@@ -171,6 +177,7 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
+        self._refusals = await self._admission(snapshot.subject).refusals()
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         self._remember(replace(snapshot, causes=causes))
@@ -253,10 +260,7 @@ class KubePlatform:
             yield "objects for other programs", action
         for action in self._gateways.actions(snapshot, published=seen.begun):
             yield "gateway", action
-        for kept in _reclaimed(snapshot):
-            patch = storage.reclaim_patch(subject, kept)
-            if patch is not None:
-                yield f"reclaim of {kept['metadata']['name']}", self._writer.merge(kept, patch)
+        yield from self._kept_objects()
         yield from takeover.stamps(self._writer, snapshot)
         if snapshot.sources and all(member.ready for member in seen.observed.members):
             yield "end of the recovery", recovery.remove_readers(self._writer, snapshot)
@@ -265,6 +269,16 @@ class KubePlatform:
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
             yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
         yield "restarts", self._report_restarts()
+
+    def _kept_objects(self) -> Iterator[tuple[str, Awaitable[object]]]:
+        """Make claims and keys follow spec.storage: their owner, and the claims' metadata."""
+        subject = self._subject
+        for kept in _reclaimed(self._current):
+            patch = storage.reclaim_patch(subject, kept)
+            if patch is not None:
+                yield f"reclaim of {kept['metadata']['name']}", self._writer.merge(kept, patch)
+            elif kept["kind"] == CLAIM.kind and (patch := storage.metadata_patch(subject, kept)):
+                yield f"metadata of {kept['metadata']['name']}", self._writer.merge(kept, patch)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """Lost Secrets, and why gateways or the restore server do not run."""
@@ -374,13 +388,17 @@ class KubePlatform:
             return
         if (CLAIM.kind, subject.claim(name)) in self._current.taken:
             raise TakenError(CLAIM.kind, subject.claim(name))
+        await self._admission(subject).member(template)
         if self._would_wait(name):
             return
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
         subject = replace(subject, next_members=next_members)
         body = pod(subject, name, self._settings.pod, template, with_token=not published)
-        await self._writer.create_pod(body)
+        try:
+            await self._writer.create_pod(body)
+        except ApiError as error:
+            raise RefusedError(str(error)) if error.is_refusal else error from None
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 
     def _would_wait(self, name: str) -> bool:
@@ -397,6 +415,7 @@ class KubePlatform:
         existing = self._current.find(POD, name)
         if existing is None or is_terminating(existing):
             return False
+        await self._admission(self._subject).member(template)
         if (problem := lost_secrets.members_tls_problem(self._current)) is not None:
             raise StoreError(f"it would not start again, because {problem}")
         body = pod(self._subject, name, self._settings.pod, template, with_token=False)
@@ -615,6 +634,8 @@ class KubePlatform:
         settings = self._settings.pod
         if self._current.find(POD, subject.restore_name) is not None:
             return
+        restore = None if subject.recovered_from else subject.cluster.spec.restore
+        await self._admission(subject).job(None if restore is None else restore.claim)
         if subject.recovered_from is None:
             await self._writer.create_pod(backup.restore_pod(subject, settings))
         elif source := await recovery.choose_source(self._writer, self._current, settings):

@@ -18,7 +18,12 @@ from typing import Final
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
 from dwcp_operator.kube.causes import cause_of
-from dwcp_operator.kube.member_state import has_ended, is_terminating, termination_message
+from dwcp_operator.kube.member_state import (
+    container_exit,
+    has_ended,
+    is_terminating,
+    termination_message,
+)
 from dwcp_operator.kube.objects import backup
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -69,9 +74,9 @@ async def choose_source(
         pods[claim] = readers.get(name) or await writer.create_pod(body)
     for claim, pod in pods.items():
         _check_started(subject.namespace, claim, pod)
-        if not has_ended(pod) and (cause := await cause_of(writer.api, pod)) is not None:
+        if not _is_read(pod) and (cause := await cause_of(writer.api, pod)) is not None:
             raise ActionError(f"{pod['metadata']['name']}: {cause.text}")
-    if not all(map(has_ended, pods.values())):
+    if not all(map(_is_read, pods.values())):
         return None
     readings = [one for claim, pod in pods.items() if (one := _reading(claim, pod)) is not None]
     best = newest(readings, None if records is None else records[0].hash().hex())
@@ -111,8 +116,12 @@ def _check_started(namespace: str, claim: str, pod: Object) -> None:
         )
 
 
+def _is_read(pod: Object) -> bool:
+    return has_ended(pod) or bool(container_exit(pod, backup.CONTAINER))
+
+
 def _reading(claim: str, pod: Object) -> Reading | None:
-    if pod["status"]["phase"] != "Succeeded":
+    if container_exit(pod, backup.CONTAINER).get("exitCode") != 0:
         return None
     try:
         row = json.loads(termination_message(pod, backup.CONTAINER))

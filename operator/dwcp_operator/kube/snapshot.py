@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cache, cached_property
+from pathlib import Path
 from typing import Any, Final
 
 from pydantic import TypeAdapter, ValidationError
@@ -29,8 +31,13 @@ from dwcp_operator.kube.api import (
     Kind,
     KubeApi,
 )
-from dwcp_operator.kube.cluster_domain import cluster_domain
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    CLUSTER_ID_LABEL,
+    CLUSTER_LABEL,
+    DEFAULT_DOMAIN,
+    Object,
+    Subject,
+)
 from dwcp_operator.kube.objects.storage import is_original
 from dwcp_operator.plan.observation import Cause
 from dwcp_operator.resource.access import Tls
@@ -43,6 +50,8 @@ Key = tuple[str, str]
 _LISTED = (POD, CLAIM, SERVICE, ACCOUNT, BUDGET, POLICY)
 
 
+_SEARCH: Final = re.compile(r"^search\s+[^.\s]+\.svc\.(\S+?)\.?\s+svc\.\1\.?(\s|$)", re.MULTILINE)
+"""The kubelet starts a Pod's search list with NAMESPACE.svc.DOMAIN and svc.DOMAIN."""
 _STATUS: Final[TypeAdapter[ClusterStatus]] = TypeAdapter(ClusterStatus)
 
 
@@ -103,6 +112,16 @@ class Snapshot:
             return None
         is_ours = status.cluster_id in (None, self.subject.cluster_id)
         return status if is_ours and status.observed_generation >= 0 else None  # -1: the default
+
+
+@cache
+def cluster_domain(resolv_conf: Path = Path("/etc/resolv.conf")) -> str:
+    """The cluster's DNS domain, from the operator's Pod. Outside a Pod, the usual one."""
+    try:
+        match = _SEARCH.search(resolv_conf.read_text(errors="replace"))
+    except OSError:
+        return DEFAULT_DOMAIN
+    return match[1].lower() if match else DEFAULT_DOMAIN
 
 
 def subject_of(raw: Mapping[str, Any]) -> Subject:

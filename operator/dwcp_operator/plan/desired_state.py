@@ -92,6 +92,7 @@ class RollReason(StrEnum):
     IMAGE = "ImageChanged"
     RESOURCES = "ResourcesChanged"
     PLACEMENT = "PlacementChanged"
+    TEMPLATE = "PodTemplateChanged"
     REQUESTED = "RestartRequested"
     ROLLED_BACK = "RolledBack"
     VOLUME_GROWN = "VolumeGrown"
@@ -115,6 +116,7 @@ def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
         (old.image, new.image, RollReason.IMAGE),
         (old.resources, new.resources, RollReason.RESOURCES),
         (old.placement, new.placement, RollReason.PLACEMENT),
+        (old.pod_template, new.pod_template, RollReason.TEMPLATE),
         (old.restart, new.restart, RollReason.REQUESTED),
     ):
         if before != after:

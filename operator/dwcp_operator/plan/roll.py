@@ -42,7 +42,9 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     agreed = agreement(reports, len(members))
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
-    late = [m for m in busy if m.running and m.unready_for_ms >= desired.rolling.deadline_ms]
+    # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.
+    expected = (m for m in others if m in busy or not (m.report and m.report.mute is not None))
+    late = [m for m in expected if m.running and m.unready_for_ms >= desired.rolling.deadline_ms]
     if late and (outdated or not desired.rolling.settled):
         yield ReportRollFailed(late[0].name, desired.revision)
     elif outdated and busy:
@@ -76,7 +78,7 @@ def _next(
     if desired.rolling.opens_in_ms > 0 and not any(m.wrong_scheme for m in outdated):
         return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
     # Non-voters come first and the primary last. If the first may not stop, none may.
-    first = min(names, key=lambda name: (name in good, name == agreed.primary, names.index(name)))
+    first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
     if len(good - {first}) >= quorum(len(desired.members)):
         return RollMember(first)
     return WaitFor(WaitReason.QUORUM, names)

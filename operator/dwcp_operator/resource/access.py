@@ -7,9 +7,10 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp_operator.resource.fields import EMPTY, Label, Model, Time, Unique, refuse
+from dwcp_operator.resource.fields import EMPTY, Label, Model, SecretName, Time, Unique, refuse
 from dwcp_operator.resource.gateway_service import GatewayService
 from dwcp_operator.resource.pods import Resources
+from dwcp_operator.resource.template import PodOverrides
 
 CLIENTS_MAX: Final = 16
 PREFIXES_MAX: Final = 64
@@ -28,7 +29,6 @@ NO_READER: Final = (
 
 ISSUER_INCOMPLETE: Final = "has an issuer but no secretName: name the Secret for the certificate"
 
-SecretName = Annotated[str, Field(min_length=1, max_length=253)]
 Prefix = Annotated[str, Field(max_length=PREFIX_LENGTH_MAX)]
 Prefixes = Annotated[tuple[Prefix, ...], Field(strict=False, max_length=PREFIXES_MAX)]
 
@@ -108,6 +108,8 @@ class Gateway(Model):
     """The gateways' Service, which can let clients outside Kubernetes connect."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each gateway."""
+    pod_template: PodOverrides | None = None
+    """A partial Pod that is merged over the gateways' Pods. Their container is named gateway."""
 
 
 def access_problem(clients: Sequence[str], access: Sequence[ClientAccess] | None) -> str | None:

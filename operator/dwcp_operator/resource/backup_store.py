@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from dwcp_operator.resource.fields import Model
+from dwcp_operator.resource.fields import ClaimName, Model, SecretName
 
 ONE_STORE: Final = "must have either claim, for a volume, or s3"
 FILE_OR_TIME: Final = "must have file, time or both"
@@ -14,8 +14,6 @@ INSTANT_PATTERN: Final = (
     "^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]{1,3})?"
     "(Z|[+-][0-9]{2}:[0-9]{2})$"
 )
-
-_Name = Annotated[str, Field(min_length=1, max_length=253)]
 
 
 class S3(Model):
@@ -28,7 +26,7 @@ class S3(Model):
     unless keySecretName is set."""
     region: Annotated[str, Field(max_length=63, pattern="^[A-Za-z0-9_-]+$")] = "us-east-1"
     """Region of the bucket."""
-    secret_name: _Name
+    secret_name: SecretName
     """Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may also have AWS_SESSION_TOKEN,
     and ca.crt if a private authority issued the store's certificate."""
 
@@ -36,10 +34,10 @@ class S3(Model):
 class BackupStore(Model):
     """A volume or an S3-compatible store, and the encryption key."""
 
-    claim: _Name | None = None
+    claim: ClaimName | None = None
     """PersistentVolumeClaim with the backups. Kubernetes only."""
     s3: S3 | None = None
     """S3-compatible store with the backups, instead of a claim. Kubernetes only."""
-    key_secret_name: _Name | None = None
+    key_secret_name: SecretName | None = None
     """Secret whose backup.key is the encryption key, from `dwcp backup keygen`. Absent: the
     backups are not encrypted. Kubernetes only."""

@@ -43,6 +43,7 @@ from dwcp_operator.resource.fields import (
     checked,
     refuse,
 )
+from dwcp_operator.resource.metadata import ExtraMetadata
 from dwcp_operator.resource.modes import ModeChangeStatus, Modes, ModeSwitchStatus
 from dwcp_operator.resource.pods import (
     Monitoring,
@@ -59,6 +60,7 @@ from dwcp_operator.resource.store import (
     quota_bytes,
     quota_problem,
 )
+from dwcp_operator.resource.template import PodOverrides
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"
@@ -101,7 +103,7 @@ def _replicas(value: int, info: ValidationInfo) -> int:
     return value
 
 
-class Storage(Model):
+class Storage(ExtraMetadata):
     """The volume of each member."""
 
     size: Size = "1Gi"
@@ -189,8 +191,16 @@ class ClusterSpec(Model):
     """Compute resources of each member. Kubernetes only."""
     placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
     """Where members run. Kubernetes only."""
+    pod_template: PodOverrides | None = None
+    """A partial Pod that is merged over the members' Pods. Their container is named replica. A
+    change restarts members one at a time. Kubernetes only."""
+    job_pod_template: PodOverrides | None = None
+    """A partial Pod that is merged over the Pods for this cluster's backups, restore and recovery.
+    Their container is named backup. Kubernetes only."""
+    service: ExtraMetadata | None = None
+    """Labels and annotations of the Services, except for the gateways'. Kubernetes only."""
     upgrade: Upgrade = Field(default_factory=Upgrade, json_schema_extra=EMPTY)
-    """How a change of the image, resources or placement is rolled out. Kubernetes only."""
+    """How a change to the members' Pods is rolled out. Kubernetes only."""
     monitoring: Monitoring = Field(default_factory=Monitoring, json_schema_extra=EMPTY)
     """Objects for Prometheus and Grafana. Kubernetes only."""
     tracing: Tracing | None = None
@@ -536,6 +546,7 @@ class DWCPCluster(Model):
             image=self.spec.image,
             resources=self.spec.resources,
             placement=self.spec.placement,
+            pod_template=self.spec.pod_template,
             features=self.spec.features,
             log_retention=self.spec.log_retention,
             tracing=self.spec.tracing,

@@ -213,7 +213,7 @@ def _resolved(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
 
 
 def _with_list_key(name: str, node: Schema) -> Schema:
-    if node.get("type") != "array":
+    if node.get("type") != "array" or "x-kubernetes-list-type" in node:
         return node
     if name in _LIST_KEYS:
         node["x-kubernetes-list-type"] = "map"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final, TypeVar
+from functools import partial
+from typing import Annotated, Any, Final, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, WithJsonSchema
 from pydantic.alias_generators import to_camel
@@ -51,6 +52,11 @@ def cel(*checks: tuple[str, str]) -> dict[str, JsonValue]:
     return {"x-kubernetes-validations": [{"rule": rule, "message": text} for rule, text in checks]}
 
 
+def _name_unlike(reserved: str, problem: str) -> Any:
+    schema = {"pattern": rules.OBJECT_PATTERN, **cel((f"!self.matches('{reserved}')", problem))}
+    return Field(min_length=1, max_length=253, json_schema_extra=schema)
+
+
 def _unique(values: tuple[str, ...]) -> tuple[str, ...]:
     if len(set(values)) != len(values):
         refuse("names something twice: name each once")
@@ -78,6 +84,17 @@ Size = Annotated[
     str,
     Field(json_schema_extra={"pattern": rules.SIZE_PATTERN, "maxLength": 8}),
     checked(rules.size_problem),
+]
+SecretName = Annotated[
+    str,
+    _name_unlike(rules.OWN_SECRET_PATTERN, rules.OWN_SECRET),
+    checked(partial(rules.reference_problem, rules.OWN_SECRET_PATTERN, rules.OWN_SECRET)),
+]
+"""The type of every field that names a user's Secret."""
+ClaimName = Annotated[
+    str,
+    _name_unlike(rules.OWN_CLAIM_PATTERN, rules.OWN_CLAIM),
+    checked(partial(rules.reference_problem, rules.OWN_CLAIM_PATTERN, rules.OWN_CLAIM)),
 ]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Unique = AfterValidator(_unique)

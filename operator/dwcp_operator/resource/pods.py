@@ -7,7 +7,7 @@ import json
 from functools import cached_property
 from typing import Annotated, Final, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, WithJsonSchema, model_validator
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.features import Features, Percent
@@ -22,9 +22,16 @@ from dwcp_operator.resource.fields import (
     checked,
     refuse,
 )
+from dwcp_operator.resource.template import PodOverrides
 
 ZONES_MAX: Final = 31
 DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
+_COPY: Final = {
+    "type": "object",
+    "x-kubernetes-preserve-unknown-fields": True,
+    "x-kubernetes-map-type": "atomic",
+}
+"""The schema of a template in the status. It was checked in the spec, and would enlarge the CRD."""
 
 
 class Resources(Model):
@@ -34,19 +41,6 @@ class Resources(Model):
     """Guaranteed resources, such as cpu: 500m and memory: 512Mi."""
     limits: dict[str, Quantity] | None = None
     """Maximum resources."""
-
-
-class Toleration(Model):
-    """A node taint that members tolerate, as in a Pod."""
-
-    key: Annotated[str, Field(max_length=316)] | None = None
-    """The taint's key. If absent, with operator Exists: every taint."""
-    operator: Literal["Exists", "Equal"] = "Equal"
-    """Whether the taint's value matters."""
-    value: Annotated[str, Field(max_length=63)] | None = None
-    """The taint's value, with operator Equal."""
-    effect: Literal["NoSchedule", "PreferNoSchedule", "NoExecute"] | None = None
-    """The taint's effect. Absent: every effect."""
 
 
 NodeSelector = dict[str, Annotated[str, Field(max_length=63)]]
@@ -64,12 +58,6 @@ class Zone(Model):
 class Placement(Model):
     """Where members run."""
 
-    node_selector: NodeSelector | None = None
-    """Labels of the nodes on which members may run."""
-    tolerations: Annotated[tuple[Toleration, ...], Field(strict=False, max_length=32)] = ()
-    """Taints of nodes that members tolerate."""
-    priority_class_name: Annotated[str, Field(min_length=1, max_length=253)] | None = None
-    """PriorityClass of the members."""
     zones: Annotated[tuple[Zone, ...], Field(strict=False, max_length=ZONES_MAX)] = ()
     """Zones to which members are assigned round-robin. A cluster of four on four zones survives
     the loss of any zone. If absent, members are spread by the nodes' zone label."""
@@ -108,7 +96,7 @@ class Window(Model):
 
 
 class Upgrade(Model):
-    """How a change of image, resources or placement is rolled out."""
+    """How a change of image, resources, placement or template is rolled out."""
 
     rollback: bool = False
     """If a member does not come back after an update, return all members to the last revision that
@@ -179,6 +167,8 @@ class PodTemplate(Model):
     """Compute resources of each member. Kubernetes only."""
     placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
     """Where members run. Kubernetes only."""
+    pod_template: Annotated[PodOverrides, WithJsonSchema(_COPY)] | None = None
+    """The members' template."""
     features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)
     """Parts of mode detection, each for a percentage of the members."""
     log_retention: Size | None = None

@@ -29,6 +29,7 @@ CHECKPOINT_INTERVAL_MAX: Final = 1000
 
 NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
+OBJECT_PATTERN: Final = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^[0-9]{1,6}(ms|s)$"
 AGE_PATTERN: Final = "^[0-9]{1,6}[smh]$"
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
@@ -37,7 +38,21 @@ TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
 QUANTITY_PATTERN: Final = r"^[0-9]+(\.[0-9]+)?([KMGTPE]i|[munkMGTPE]|[eE][+-]?[0-9]+)?$"
 HASH_PATTERN: Final = "^[0-9a-f]{64}$"
 FILE_PATTERN: Final = "^[A-Za-z0-9_./-]+$"
+OWN_SECRET_PATTERN: Final = (
+    "-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$"  # noqa: S105
+)
+"""How the names of the operator's Secrets end, for any cluster or backup.
 
+Only a name can decide this. A Pod waits for a Secret that does not exist yet, and follows one that
+is deleted and created again, so a look at the Secret's labels would prove nothing.
+"""
+OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
+
+OWN_SECRET: Final = (
+    "is reserved for the operator's Secrets: use a name that does not end like -client, "  # noqa: S105
+    "-client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits"
+)
+OWN_CLAIM: Final = "is reserved for a member's volume, which holds its key: use another claim"
 REPLICAS_CRASH: Final = "is not possible with spec.trust Crash: use 1, 3 or 5"
 FAST_READS_CRASH: Final = ".fastReads is not possible with spec.trust Crash: remove it"
 
@@ -217,6 +232,14 @@ def name_problem(name: str) -> str | None:
             "beginning with a letter, such as demo"
         )
     return None
+
+
+def reference_problem(reserved: str, problem: str, name: str) -> str | None:
+    """Why a resource cannot name this object, or None. `problem` is for the `reserved` names."""
+    # The name becomes part of a URL, where admin?x or x/../admin would reach another object.
+    if re.fullmatch(OBJECT_PATTERN, name) is None:
+        return "is not an object's name: use lower-case letters, digits, hyphens and dots"
+    return problem if re.search(reserved, name) else None
 
 
 def label_problem(name: str) -> str | None:

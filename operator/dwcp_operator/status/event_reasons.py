@@ -64,4 +64,5 @@ class EventReason(StrEnum):
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"
     ACTION_FAILED = "ActionFailed"
+    SPEC_REFUSED = "SpecRefused"
     RESOURCE_UNREADABLE = "ResourceUnreadable"

@@ -12,6 +12,7 @@ from typing import Final
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
 from dwcp_operator.status.conditions import Reason, Status, condition
+from dwcp_operator.status.event_reasons import EventReason
 
 HOLD_S: Final = 10.0
 """How long Ready stays True while requests get through, but a running member is slow to answer."""
@@ -65,6 +66,7 @@ class Readiness:
         elif problem is not None:
             is_idle = shown["Progressing"].status != "True" and problem.type == "Degraded"
             is_final = is_idle and problem.reason != Reason.MEMBERS_NOT_READY
+            is_final = is_final or problem.reason == EventReason.SPEC_REFUSED
             if is_final or "Stalled" in held or lasted_s["problem"] >= deadline_s:
                 stalled = ("True", problem.reason, problem.message)
         added = (

@@ -12,6 +12,7 @@ from support.kube import reliability
 from support.kube.backups import claim, last_of, take
 from support.kube.load import Load
 from support.kube.product import Cluster, Make
+from support.pod_templates import sidecar
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
@@ -21,7 +22,8 @@ def test_a_backup_taken_under_load_restores_into_a_new_cluster(
     make: Make, sandbox: Sandbox, namespace: str, image: str
 ) -> None:
     """A restored cluster contains every write that was acknowledged before the backup started."""
-    source = make("source")
+    jobs = {"spec": {"containers": [sidecar(image)]}}  # it never ends by itself
+    source = make("source", jobPodTemplate=jobs)
     claim(sandbox, namespace)
     source.wait_all_ready()
     assert source.schemes() == {f"source-{i}": {"https"} for i in range(4)}, "TLS by default"
@@ -43,7 +45,7 @@ def test_a_backup_taken_under_load_restores_into_a_new_cluster(
 
     began = time.monotonic()
     backup = {"claim": "backups", "file": last["file"], "genesisHash": last["genesisHash"]}
-    second = make("second", bootstrap={"backup": backup})
+    second = make("second", bootstrap={"backup": backup}, jobPodTemplate=jobs)
     strangers_get_only_the_hashes(second)
     second.wait_available(90)
     seconds = time.monotonic() - began

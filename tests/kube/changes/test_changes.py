@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from support.kube import reliability
 from support.kube.load import Load
 from support.kube.product import ROOT, Cluster
+from support.pod_templates import sidecar
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import CommandError
 
@@ -62,13 +64,39 @@ def wait_rolled(cluster: Cluster, before: dict[str, str], timeout_s: float = 120
     return all(available)
 
 
+def template(image: str) -> dict[str, Any]:
+    mounts = [{"name": "shared", "mountPath": "/mnt/shared"}]
+    prepare = sidecar(image, name="prepare", volumeMounts=mounts)
+    prepare["command"] = ["python", "-c", "open('/mnt/shared/file', 'w').write('prepared')"]
+    ours = {"name": "replica", "env": [{"name": "TEAM", "value": "shop"}], "volumeMounts": mounts}
+    linux = {"key": "kubernetes.io/os", "operator": "In", "values": ["linux"]}
+    nodes = {"nodeSelectorTerms": [{"matchExpressions": [linux]}]}
+    return {
+        "metadata": {"labels": {"team": "shop"}, "annotations": {"example.com/cost": "a, b"}},
+        "spec": {
+            "serviceAccountName": "mesh",
+            "securityContext": {"supplementalGroups": [4711]},
+            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": nodes}},
+            "topologySpreadConstraints": [{"topologyKey": "kubernetes.io/hostname", "maxSkew": 2}],
+            "volumes": [{"name": "shared", "emptyDir": {}}],
+            "initContainers": [prepare],
+            "containers": [sidecar(image), ours],
+        },
+    }
+
+
 def test_an_image_is_rolled_under_load_without_losing_a_write(
     cluster: Cluster, image: str, tell: Callable[[str], None]
 ) -> None:
+    """The template is rolled with the image, so all later tests run with a sidecar."""
+    wanted = template(image)
+    account = ("serviceaccount", "mesh", cluster.where)
+    cluster.sandbox.kubectl("create", *account)
+    cluster.sandbox.kubectl("label", *account, "dwcp.dev/allow-pod-templates=true")
     before, mark = uids(cluster), len(cluster.history())
     began = time.monotonic()
     with Load(cluster) as load:
-        values = (SETTLE, f"--set=image={image}")
+        values = (SETTLE, f"--set=image={image}", f"--set-json=podTemplate={json.dumps(wanted)}")
         cluster.sandbox.helm("upgrade", cluster.name, CHART, cluster.where, *values)
         assert wait_rolled(cluster, before), "it was not available all the time"
         took_s = time.monotonic() - began
@@ -89,6 +117,54 @@ def test_an_image_is_rolled_under_load_without_losing_a_write(
     )
 
 
+def test_members_run_with_the_template_and_kubectl_chooses_their_container(
+    cluster: Cluster,
+) -> None:
+    for pod in cluster.pods().values():
+        assert pod["metadata"]["labels"]["team"] == "shop"
+        assert pod["metadata"]["annotations"]["example.com/cost"] == "a, b"
+        assert pod["spec"]["serviceAccountName"] == "mesh"
+        assert pod["spec"]["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
+        assert [c["maxSkew"] for c in pod["spec"]["topologySpreadConstraints"]] == [2, 1]
+        assert [c["name"] for c in pod["status"]["containerStatuses"]] == ["agent", "replica"]
+    code = "import os; print(os.environ['TEAM'], open('/mnt/shared/file').read(), os.getgroups())"
+    output = cluster.sandbox.kubectl(
+        "exec", "changing-0", cluster.where, "--", "python", "-c", code
+    )
+    assert "shop prepared" in output
+    assert "4711" in output
+
+
+def test_services_claims_and_gateways_get_labels_and_lose_them(cluster: Cluster) -> None:
+    def labeled(*kinds: str) -> str:
+        listed = cluster.sandbox.get("services,pvc,pods", "--selector=cost=a", cluster.where)
+        now = sorted(item["kind"] for item in listed["items"])
+        return "" if now == sorted(kinds) else f"labels on {kinds}, not on {now}"
+
+    before, extra = uids(cluster), {"labels": {"cost": "a"}}
+    gateway = {"replicas": 1, "podTemplate": {"metadata": extra}}
+    cluster.patch(service=extra, storage=extra, gateway=gateway)
+    kinds = ["Pod", *["Service"] * 2, *["PersistentVolumeClaim"] * 4]
+    cluster.sandbox.wait_until(lambda: labeled(*kinds), 30)
+    cluster.patch(service=None, storage={"labels": None}, gateway=None)
+    cluster.sandbox.wait_until(labeled, 40)
+    assert uids(cluster) == before
+
+
+def test_a_refused_template_is_reported_and_does_not_keep_a_member_down(cluster: Cluster) -> None:
+    before = uids(cluster)
+    cluster.patch(podTemplate={"spec": {"serviceAccountName": "default"}})
+    cluster.wait_condition("Degraded", "SpecRefused")
+    assert "kubectl label serviceaccount default" in cluster.condition("Degraded")["message"]
+    cluster.sandbox.kubectl("delete", "pod", "changing-2", cluster.where)
+    cluster.sandbox.wait_until(lambda: same(cluster, "changing-2", before), 60)
+    cluster.wait_all_ready()
+    assert cluster.pods()["changing-2"]["spec"]["serviceAccountName"] == "mesh"
+    cluster.patch(podTemplate={"spec": {"serviceAccountName": "mesh"}})
+    cluster.wait_condition("Degraded", "AllMembersReady")
+    assert len(before.items() & uids(cluster).items()) == 3
+
+
 def test_a_bad_image_stops_at_one_member_and_is_rolled_back(cluster: Cluster, image: str) -> None:
     before = uids(cluster)
     cluster.patch(image="localhost/dwcp:absent", upgrade={"rollback": True, "stepDeadline": "10s"})
@@ -107,10 +183,10 @@ def test_a_bad_image_stops_at_one_member_and_is_rolled_back(cluster: Cluster, im
 
 def test_no_member_is_evicted_for_a_pod_that_admission_refuses(cluster: Cluster) -> None:
     before = uids(cluster)
-    cluster.patch(placement={"priorityClassName": "no-such-class"})
+    cluster.patch(podTemplate={"spec": {"priorityClassName": "no-such-class"}})
     cluster.wait_condition("Degraded", "ActionFailed")
     assert "no-such-class" in cluster.condition("Degraded")["message"]
-    cluster.patch(placement={"priorityClassName": None})
+    cluster.patch(podTemplate={"spec": {"priorityClassName": None}})
     cluster.wait_condition("Degraded", "AllMembersReady")
     assert uids(cluster) == before
 

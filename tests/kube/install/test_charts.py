@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -95,9 +96,16 @@ def test_the_operator_lacks_rights_that_it_does_not_need(
 
 @pytest.fixture
 def scoped(sandbox: Sandbox, image: str, namespace: str) -> Iterator[None]:
-    product.install(sandbox, image, namespaces=[namespace])
+    product.install(
+        sandbox, image, namespaces=[namespace], allowedImages=[], allowedTemplateFields=["labels"]
+    )
     yield
     product.install(sandbox, image)
+
+
+def refused(cluster: Cluster, setting: str) -> str:
+    degraded = cluster.condition("Degraded")
+    return "" if setting in degraded["message"] else f"a refusal by {setting}, not {degraded}"
 
 
 def test_an_operator_limited_to_namespaces_has_no_rights_elsewhere(
@@ -105,6 +113,13 @@ def test_an_operator_limited_to_namespaces_has_no_rights_elsewhere(
 ) -> None:
     cluster = make("scoped")
     cluster.wait_available(60)
+    for spec, setting in (
+        ({"image": "localhost/other:1"}, "allowedImages"),
+        ({"image": None, "podTemplate": {"spec": {"schedulerName": "x"}}}, "allowedTemplateFields"),
+    ):
+        cluster.patch(**spec)
+        sandbox.wait_until(partial(refused, cluster, setting), 30)
+    assert "MemberRolled" not in cluster.events()
     assert may(sandbox, "create", "pods", f"--namespace={namespace}")
     assert not may(sandbox, "create", "pods", "--namespace=default")
     assert not may(sandbox, "list", "dwcpclusters.dwcp.dev", "--namespace=default")

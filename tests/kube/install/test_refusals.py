@@ -14,8 +14,10 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.snapshot import subject_of
+from support.kube.backups import take
 from support.kube.product import Make
 from support.kube.resource_generator import specs
+from support.pod_templates import ADMIN, REFUSED_BY_THE_CRD
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import CommandError
 
@@ -44,6 +46,10 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
         ({"resources": {"limits": {"memory": "1Gb"}}}, "should match"),
         ({"documents": {"strategies": [{"strategy": "Custom"}]}}, "either a resolver"),
         ({"documents": {"strategies": [{"strategy": "Priority"}]}}, "Priority needs priorities"),
+        ({"gateway": {"users": {"secretName": ADMIN}}}, "reserved for the operator's Secrets"),
+        ({"storage": {"labels": {"dwcp.dev/member": "x"}}}, "the operator or Kubernetes sets"),
+        ({"service": {"annotations": {"a b": "x"}}}, "has an invalid key"),
+        *(({"podTemplate": {"spec": spec}}, reason) for spec, reason in REFUSED_BY_THE_CRD),
     ],
     ids=lambda v: str(v)[:40],
 )
@@ -51,6 +57,14 @@ def test_a_bad_resource_is_refused(make: Make, spec: dict[str, Any], sentence: s
     with pytest.raises(CommandError) as refused:
         make("bad", **spec)
     assert sentence in refused.value.output
+
+
+def test_a_backup_cannot_name_the_operators_secrets_or_volumes(
+    sandbox: Sandbox, namespace: str
+) -> None:
+    for spec in ({"keySecretName": ADMIN}, {"claim": "prod-0-0123abcd"}):
+        with pytest.raises(CommandError, match="is reserved for"):
+            take(sandbox, namespace, "bad", **spec)
 
 
 def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> None:

@@ -90,6 +90,7 @@ async def test_the_operator_believes_only_the_real_server(
 ) -> None:
     backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
     async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
         server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
         await rounds(reconciler(api, http), 3)
         server.objects["pods", "shop", "demo-restore"]["status"] = {"podIP": "127.0.0.1"}

@@ -16,6 +16,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.objects import secrets as build
+from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.writer import Writer
@@ -63,6 +64,7 @@ def begun(server: ApiServer) -> None:
     server.put("dwcpclusters", cluster)
     server.put("secrets", build.admin(subject(), ADMIN.seed))
     server.put("secrets", build.client(subject(), "default", {}))
+    server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
 
 
 def status(server: ApiServer) -> dict[str, Any]:
@@ -232,6 +234,12 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         begun(server)
         source = {"member": "demo-2", "until": 0}
         server.put("dwcpbackups", backup(fromVolume=source, incremental=5))
+        claim = storage.claim(subject(), "demo-2", "ReadWriteOnce")
+        claim["metadata"]["labels"]["dwcp.dev/cluster"] = "other"
+        server.put("persistentvolumeclaims", claim)
+        await loop(api).round()
+        assert "has no volume of demo-2" in status(server)["conditions"][0]["message"]
+        server.put("persistentvolumeclaims", storage.claim(subject(), "demo-2", "ReadWriteOnce"))
         await loop(api).round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]["spec"]
@@ -242,6 +250,17 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         words = " ".join(pod["containers"][0]["args"])
         assert "--volumes /members/demo-2 --until 0" in words
         assert "--incremental 0" in words
+
+
+async def test_backups_are_not_written_to_a_members_volume_whatever_its_name() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        claim = server.objects["persistentvolumeclaims", "shop", "backups"]
+        claim["metadata"]["labels"] = subject().labels("demo-0")
+        await loop(api).round()
+        assert "a member's volume" in status(server)["conditions"][0]["message"]
+        assert not server.names("pods")
 
 
 async def test_a_pod_that_cannot_be_created_leaves_no_permit_behind() -> None:

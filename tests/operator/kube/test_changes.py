@@ -65,7 +65,7 @@ async def test_no_member_is_evicted_if_its_new_pod_fails_the_dry_run() -> None:
         server.invalid = lambda body: (
             "no such priority class" if "priorityClassName" in body.get("spec", {}) else ""
         )
-        change(server, image="dwcp:1", placement={"priorityClassName": "none"})
+        change(server, image="dwcp:1", podTemplate={"spec": {"priorityClassName": "none"}})
         mark = len(server.writes)
         await rounds(loop, 8)
         assert changes(server, mark) == []

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_operator.kube.cluster_domain import cluster_domain
+from dwcp_operator.kube.snapshot import cluster_domain
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.errors import ActionError, RefusedError, StoreError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.certificate_authority import RENEWED, VALID
 from dwcp_operator.kube.events import Events
@@ -21,10 +21,11 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import Snapshot, read
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.template import DEFAULT_CONTAINER
 from support.kube.apiserver import ApiServer, serving
 from support.kube.subjects import resource, subject
 
-NAMES = {"demo-gateway-ca", "demo-gateway-client", "demo-gateway-tls"}
+NAMES = {"demo-client", "demo-gateway-ca", "demo-gateway-client", "demo-gateway-tls"}
 
 
 class Stage:
@@ -53,6 +54,8 @@ class Stage:
 
     def change(self, **spec: Any) -> None:
         self.server.put("dwcpclusters", resource(**spec))
+        for client in spec.get("clients", ["default"]):
+            self.server.put("secrets", secrets.client(subject(**spec), client, {}))
 
     def secret(self, name: str) -> dict[str, bytes]:
         return secrets.data_of(self.server.objects["secrets", "shop", name])
@@ -81,7 +84,7 @@ async def test_gateways_are_created_after_the_genesis_and_removed_with_the_spec(
         cluster.change()
         await cluster.round()
         left = ("deployments", "services", "poddisruptionbudgets", "secrets")
-        assert not any(cluster.server.names(kind) for kind in left)
+        assert {name for kind in left for name in cluster.server.names(kind)} == {"demo-client"}
 
 
 @pytest.mark.slow
@@ -95,7 +98,9 @@ async def test_the_next_round_finishes_gateways_that_were_interrupted_at_any_ste
             cluster.change()
             await cluster.round(steps=steps)
             await cluster.round()
-            assert not cluster.server.names("secrets") | cluster.server.names("deployments")
+            assert cluster.server.names("secrets") == {"demo-client"} | cluster.server.names(
+                "deployments"
+            )
 
 
 async def test_a_certificate_is_renewed_and_the_authority_stays() -> None:
@@ -125,11 +130,13 @@ async def test_a_users_tls_secret_must_have_certificate_key_and_authority() -> N
         whole = dict.fromkeys(("tls.crt", "tls.key", "ca.crt"), "eA==")
         cluster.server.put("secrets", {**given, "data": whole})
         await cluster.round()
-        assert cluster.server.names("secrets") == {"mine"}
+        assert cluster.server.names("secrets") == {"demo-client", "mine"}
         assert cluster.server.names("deployments") == {"demo-gateway"}
         cluster.change()
         await cluster.round()
-        assert cluster.server.names("secrets") == {"mine"}, "the user's own is left alone"
+        assert cluster.server.names("secrets") == {"demo-client", "mine"}, (
+            "the user's own is left alone"
+        )
 
 
 async def test_a_damaged_authority_is_reported_and_not_replaced() -> None:
@@ -162,8 +169,9 @@ async def test_gateways_are_restarted_when_their_client_has_another_key() -> Non
             cluster.server.put("secrets", secret)
             await cluster.round()
             deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
-            mounted = deployment["spec"]["template"]["metadata"].get("annotations", {})
-            assert mounted == (asked if asked.items() <= annotations.items() else {})
+            mounted = deployment["spec"]["template"]["metadata"]["annotations"]
+            expected = asked if asked.items() <= annotations.items() else {}
+            assert mounted == {DEFAULT_CONTAINER: "gateway", **expected}
 
 
 async def test_gateways_are_restarted_when_a_users_client_has_another_key() -> None:
@@ -173,7 +181,22 @@ async def test_gateways_are_restarted_when_a_users_client_has_another_key() -> N
         cluster.server.put("secrets", secrets.client(subject(), "web", {}, asked))
         await cluster.round()
         deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
-        assert deployment["spec"]["template"]["metadata"]["annotations"] == asked
+        assert deployment["spec"]["template"]["metadata"]["annotations"].items() > asked.items()
+
+
+async def test_gateways_never_mount_another_clusters_secret_with_the_name_of_ours() -> None:
+    async with stage(clients=["default", "client"], gateway={"client": "client"}) as cluster:
+        theirs = cluster.server.objects["secrets", "shop", "demo-client-client"]
+        theirs["metadata"]["ownerReferences"][0]["uid"] = "that of the cluster demo-client"
+        await cluster.round()
+        assert not cluster.server.names("deployments")
+
+
+async def test_gateways_do_not_get_a_refused_template() -> None:
+    async with stage(gateway={"podTemplate": {"spec": {"serviceAccountName": "root"}}}) as cluster:
+        with pytest.raises(RefusedError, match=r"spec\.gateway\.podTemplate"):
+            await cluster.round()
+        assert not cluster.server.names("deployments")
 
 
 async def test_the_status_counts_ready_gateways() -> None:

@@ -25,12 +25,14 @@ async def setup() -> AsyncIterator[Setup]:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         spec = {"bootstrap": {"backup": BACKUP}, "monitoring": {"dashboard": True}}
         server.put("dwcpclusters", resource(**spec))
+        server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
         yield server, api, http
 
 
 def watched(server: ApiServer) -> dict[tuple[str, str, str], Object]:
     others = ("dwcpclusters", "secrets", "events")
-    return {place: o for place, o in server.objects.items() if place[0] not in others}
+    ours = {place: o for place, o in server.objects.items() if place[2] != "backups"}
+    return {place: o for place, o in ours.items() if place[0] not in others}
 
 
 async def test_every_object_is_watched_and_the_restore_service_comes_back(setup: Setup) -> None:

@@ -272,7 +272,8 @@ async def test_a_cluster_of_an_earlier_operator_keeps_its_volumes(shop: Namespac
 def finish_readers(shop: Namespace, genesis_hash: str) -> None:
     for member, index in zip(LAST, (7, 9, 8, 99), strict=True):
         row = {"index": index, "documents": 0, "genesis": genesis_hash if index < 99 else "f" * 64}
-        ended = {"name": "backup", "state": {"terminated": {"message": json.dumps(row)}}}
+        state = {"terminated": {"exitCode": 0, "message": json.dumps(row)}}
+        ended = {"name": "backup", "state": state}
         reader = shop.get("pods", f"{member}-{TAG}-aaaaaaaa-read")
         reader["status"] = {"phase": "Succeeded", "containerStatuses": [ended]}
 

@@ -370,3 +370,14 @@ def test_a_leader_hands_over_once_and_only_if_the_others_have_a_quorum() -> None
     short = plan(asked, World((well, well, well, replace(well, voting=False))).observe())
     assert WaitFor(WaitReason.QUORUM, ("demo-0",)) in short
     assert all(isinstance(step, WaitFor) for step in short)
+
+
+def test_a_member_that_votes_beside_a_failing_sidecar_fails_the_update_and_is_updated_first() -> (
+    None
+):
+    observed = World((Member(), Member(), Member(revision=NEW), Member())).observe()
+    members = list(observed.members)
+    members[2] = replace(members[2], serving=False, unready_for_ms=10_000)
+    observed = replace(observed, members=tuple(members))
+    assert plan(desired(deadline_ms=10_000), observed) == (ReportRollFailed("demo-2", NEW),)
+    assert plan(replace(desired(), revision="fixed"), observed) == (RollMember("demo-2"),)

@@ -47,7 +47,8 @@ def test_the_schema_is_structural() -> None:
     for path, node in nodes(crds.schema()):
         assert "type" in node or "x-kubernetes-int-or-string" in node, path
         assert not {"$ref", "$defs", "title", "const"} & set(node), path
-        if path.startswith((".spec.", ".status.")) and not path.endswith("[]"):
+        of_kubernetes = "odTemplate.spec." in path
+        if path.startswith((".spec.", ".status.")) and not (path.endswith("[]") or of_kubernetes):
             assert node.get("description"), f"{path} has no description"
 
 
@@ -141,6 +142,6 @@ def test_the_crd_allows_undoing_a_refused_expansion() -> None:
 
 
 def test_the_file_is_yaml_for_kubectl() -> None:
-    loaded = yaml.safe_load(crds.render())
+    loaded = yaml.load((ROOT / "crds" / "dwcpclusters.yaml").read_text(), yaml.CSafeLoader)
     assert loaded == crds.definition()
     assert loaded["metadata"]["name"] == "dwcpclusters.dwcp.dev"

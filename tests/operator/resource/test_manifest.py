@@ -70,8 +70,8 @@ SPEC_PROBLEMS = {
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
-    "features, storage, quota, compaction, image, resources, placement, upgrade, monitoring, "
-    "tracing, "
+    "features, storage, quota, compaction, image, resources, placement, podTemplate, "
+    "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
     "logRetention, bootstrap",
@@ -98,8 +98,8 @@ SPEC_PROBLEMS = {
     "write one of them without quotes",
     "placement: {zones: [{name: a, nodeSelector: {}}, {name: a, nodeSelector: {}}]}": "spec."
     "placement names a zone twice: name each once",
-    "placement: {tolerations: [{operator: In}]}": "spec.placement.tolerations[0].operator=In is "
-    "not known: use Exists or Equal",
+    "service: {labels: {team: a b}}": "spec.service.labels has an invalid value: use letters, "
+    "digits, hyphens, dots and underscores",
     "mode: &m Auto\n  trust: *m": "spec.trust is a YAML alias: write the value out",
 }
 
@@ -203,7 +203,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "trust": "Byzantine",
         "storage": {"size": "1Gi", "reclaim": "Retain"},
         "resources": {},
-        "placement": {"tolerations": [], "zones": [], "nodeSpread": "Preferred"},
+        "placement": {"zones": [], "nodeSpread": "Preferred"},
         "upgrade": {"rollback": False, "stepDeadline": "300s", "settleTime": "10s"},
         "monitoring": {"podMonitor": False, "rules": False, "dashboard": False},
         "replaceAfter": "1800s",

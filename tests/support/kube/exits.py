@@ -142,6 +142,8 @@ class ExitWatch:
     def _take(self, pod: dict[str, Any]) -> None:
         metadata = pod["metadata"]
         for container in pod.get("status", {}).get("containerStatuses", ()):
+            if container["name"] != "replica":
+                continue
             count = container["restartCount"]
             log = self._keep_log(metadata, container["name"], count)
             last = container.get("lastState", {}).get("terminated")

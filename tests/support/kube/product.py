@@ -11,6 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from dwcp_operator.kube.member_state import container_status
 from support.sandbox import bring_up, teardown
 from support.sandbox.cluster import Sandbox
 from support.sandbox.host import packages
@@ -237,7 +238,7 @@ class Cluster:
     def containers(self) -> dict[str, tuple[str, int]]:
         """Each member's Pod UID and restart count."""
         return {
-            name: (pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"])
+            name: (pod["metadata"]["uid"], container_status(pod, "replica")["restartCount"])
             for name, pod in self.pods().items()
         }
 

@@ -47,8 +47,9 @@ GOOD: dict[str, list[Any]] = {
 
 def values(schema: Schema, name: str = "") -> st.SearchStrategy[Any]:
     """Mostly valid or schema-conforming values, and occasionally arbitrary ones."""
-    good = st.sampled_from(GOOD[name]) if name in GOOD else allowed(schema)
-    return st.one_of(*[good] * 10, allowed(schema), scalars)
+    conforming = st.deferred(lambda: allowed(schema))  # most of a template's fields are never drawn
+    good = st.sampled_from(GOOD[name]) if name in GOOD else conforming
+    return st.one_of(*[good] * 10, conforming, scalars)
 
 
 def allowed(schema: Schema) -> st.SearchStrategy[Any]:
@@ -75,6 +76,8 @@ def allowed(schema: Schema) -> st.SearchStrategy[Any]:
 
 def objects(schema: Schema, fields_max: int = 3) -> st.SearchStrategy[dict[str, Any]]:
     """Objects with the required fields and a few optional ones."""
+    if "x-kubernetes-preserve-unknown-fields" in schema:
+        return st.just({})
     if "properties" not in schema:
         key = st.sampled_from(["cpu", "memory", "disk"])
         return st.dictionaries(key, values(schema["additionalProperties"]), max_size=2)

@@ -24,6 +24,7 @@ from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
 from dwcp_operator.resource.cluster import API_VERSION, BackupSource
+from dwcp_operator.resource.template import with_overrides
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
@@ -116,7 +117,16 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
     body["spec"] |= _one_attempt(subject)
     if spec.from_volume is not None:
         _add_member_volume(body, subject, spec.from_volume)
-    return body
+    return _as_job(body, subject)
+
+
+def _as_job(pod: Object, subject: Subject) -> Object:
+    """The Pod with the cluster's account and its template for jobs.
+
+    A DWCPBackup has no template: its author could use one to read a member's key from its volume.
+    """
+    pod["spec"]["serviceAccountName"] = subject.account
+    return with_overrides(pod, subject.cluster.spec.job_pod_template)
 
 
 def _one_attempt(subject: Subject) -> Object:
@@ -150,6 +160,8 @@ def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
     _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
     _attach_writable(body)
     body["spec"] |= _one_attempt(subject)
+    body = _as_job(body, subject)
+    del body["spec"]["containers"][1:]  # a sidecar would keep the volume from the next Pod
     return body
 
 
@@ -196,7 +208,7 @@ def restore_pod(
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
-    return body
+    return _as_job(body, subject)
 
 
 def restore_service(subject: Subject) -> Object:
@@ -204,7 +216,7 @@ def restore_service(subject: Subject) -> Object:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": subject.metadata(subject.restore_name),
+        "metadata": subject.service_metadata(subject.restore_name),
         "spec": {
             **ALL_FAMILIES,
             "selector": {RESTORE_LABEL: subject.name},

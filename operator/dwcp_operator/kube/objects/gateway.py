@@ -22,6 +22,7 @@ from dwcp_operator.kube.objects.resources import GATEWAY_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway
 from dwcp_operator.resource.pods import tracing_variables
+from dwcp_operator.resource.template import with_overrides
 
 GATEWAY_LABEL: Final = "dwcp.dev/gateway"
 PORT: Final = 2379
@@ -113,6 +114,7 @@ def deployment(
     metadata: Object = {"labels": labels}
     if annotations:
         metadata["annotations"] = {**annotations}
+    template = {"metadata": metadata, "spec": _pod(subject, wanted, settings)}
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -122,7 +124,7 @@ def deployment(
             "selector": {"matchLabels": selector(subject)},
             # stopping a gateway ends its watches, so start the new one first
             "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
-            "template": {"metadata": metadata, "spec": _pod(subject, wanted, settings)},
+            "template": with_overrides(template, wanted.pod_template),
         },
     }
 

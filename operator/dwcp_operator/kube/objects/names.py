@@ -240,6 +240,11 @@ class Subject:
         """Metadata of an object that is deleted with the resource."""
         return {**self.kept_metadata(name, member), "ownerReferences": [self.owner()]}
 
+    def service_metadata(self, name: str) -> Object:
+        """Metadata of a Service, with the labels and annotations of spec.service."""
+        extra = self.cluster.spec.service
+        return self.metadata(name) if extra is None else extra.added_to(self.metadata(name))
+
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that stays when the resource is deleted."""
         return {"name": name, "namespace": self.namespace, "labels": self.labels(member)}

@@ -16,7 +16,7 @@ def members_service(subject: Subject) -> Object:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": subject.metadata(subject.members_service),
+        "metadata": subject.service_metadata(subject.members_service),
         "spec": {
             "clusterIP": "None",
             **ALL_FAMILIES,
@@ -32,7 +32,7 @@ def client_service(subject: Subject) -> Object:
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": subject.metadata(subject.client_service),
+        "metadata": subject.service_metadata(subject.client_service),
         "spec": {
             "type": "ClusterIP",
             **ALL_FAMILIES,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.kube.objects import restore_keys
@@ -13,6 +13,7 @@ from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
+from dwcp_operator.resource.template import with_overrides
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 15
@@ -41,6 +42,10 @@ class PodSettings:
     pull_secrets: tuple[str, ...] = ()
     namespace: str = ""
     assigned_ids: bool = False
+    allowed_images: tuple[str, ...] = field(default=("*",), kw_only=True)
+    """Patterns for the images that a resource may name, besides `image`."""
+    allowed_template_fields: tuple[str, ...] = field(default=("*",), kw_only=True)
+    """The fields of `metadata` and `spec` that a template may set; * stands for all."""
 
     def image_fields(self, image: str | None = None) -> Object:
         """A container's image, by default the operator's, and its pull policy."""
@@ -73,7 +78,7 @@ def pod(
     """
     metadata = subject.metadata(member, member)
     metadata["annotations"] = {SPEC_HASH: template.revision}
-    return {
+    body = {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": metadata,
@@ -96,6 +101,7 @@ def pod(
             "volumes": _volumes(subject, member, with_token=with_token),
         },
     }
+    return with_overrides(body, template.pod_template)
 
 
 def mounts_token(pod: Mapping[str, Any]) -> bool:
@@ -224,18 +230,10 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
 
 
 def _placed(placement: Placement, member: str) -> Object:
-    """The user's placement settings. Unset fields are left to Kubernetes."""
+    """The nodes of the member's zone, if it has one."""
     zone = placement.zone(member)
-    selector = {**(placement.node_selector or {}), **(zone.node_selector if zone else {})}
-    wanted = [
-        t.model_dump(mode="json", by_alias=True, exclude_none=True) for t in placement.tolerations
-    ]
-    placed: Object = {"tolerations": [*_tolerations(), *wanted]}
-    if selector:
-        placed["nodeSelector"] = selector
-    if placement.priority_class_name is not None:
-        placed["priorityClassName"] = placement.priority_class_name
-    return placed
+    selector = {"nodeSelector": zone.node_selector} if zone and zone.node_selector else {}
+    return {"tolerations": _tolerations(), **selector}
 
 
 def _tolerations() -> list[Object]:

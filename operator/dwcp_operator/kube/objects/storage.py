@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, MANAGER, Object, Subject
 from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
+ADDED_KEYS: Final = "dwcp.dev/added-metadata"
+"""Annotation: the keys that a claim has from spec.storage, so that we remove only those."""
 
 
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
@@ -25,12 +27,36 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
         spec["storageClassName"] = storage.storage_class_name
     metadata = subject.reclaimed_metadata(subject.claim(member), member)
     metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # it has no UID of its own yet
+    # Storage drivers read labels and annotations only when they create the volume.
+    metadata |= {part: {**added, **metadata[part]} for part, added in _added(subject).items()}
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": metadata,
         "spec": spec,
     }
+
+
+def _added(subject: Subject) -> dict[str, dict[str, str]]:
+    """The labels and annotations of spec.storage, and the annotation that lists their keys."""
+    storage = subject.cluster.spec.storage
+    added = {"labels": {**(storage.labels or {})}, "annotations": {**(storage.annotations or {})}}
+    if keys := [f"{part}:{key}" for part, entries in added.items() for key in sorted(entries)]:
+        added["annotations"][ADDED_KEYS] = " ".join(keys)
+    return added
+
+
+def metadata_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | None:
+    """The merge patch that gives a claim the labels and annotations of spec.storage, or None."""
+    metadata, patch = existing["metadata"], {}
+    listed = (metadata.get("annotations") or {}).get(ADDED_KEYS, "").split()
+    for part, entries in _added(subject).items():
+        before = [key.partition(":")[2] for key in listed if key.startswith(f"{part}:")]
+        wanted = {**dict.fromkeys([*before, ADDED_KEYS]), **entries}
+        held = metadata.get(part) or {}
+        if changed := {key: value for key, value in wanted.items() if held.get(key) != value}:
+            patch[part] = changed
+    return {"metadata": patch} if patch else None
 
 
 def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:

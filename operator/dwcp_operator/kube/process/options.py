@@ -46,6 +46,8 @@ def from_environment() -> Options:
         _choice("DWCP_IMAGE_PULL_POLICY", PULL_POLICIES, None),
         _names("DWCP_IMAGE_PULL_SECRETS"),
         lease_namespace,
+        allowed_images=_allowed("DWCP_ALLOWED_IMAGES"),
+        allowed_template_fields=_allowed("DWCP_ALLOWED_TEMPLATE_FIELDS"),
     )
     access_mode = _choice("DWCP_VOLUME_ACCESS_MODE", get_args(AccessMode), "ReadWriteOnce")
     return Options(
@@ -65,6 +67,11 @@ def _text(variable: str, default: str) -> str:
 
 def _names(variable: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in _text(variable, "").split(",") if name.strip())
+
+
+def _allowed(variable: str) -> tuple[str, ...]:
+    """A restriction. Without the variable everything is allowed; with an empty one, nothing."""
+    return _names(variable) if variable in os.environ else ("*",)
 
 
 def _choice(variable: str, choices: tuple[str, ...], default: str | None) -> Any:

@@ -353,6 +353,10 @@ spec:
               value: "a,b"
             - name: DWCP_NAMESPACES
               value: "a,b"
+            - name: DWCP_ALLOWED_IMAGES
+              value: "*"
+            - name: DWCP_ALLOWED_TEMPLATE_FIELDS
+              value: "*"
             - name: DWCP_VOLUME_ACCESS_MODE
               value: ReadWriteOnce
           ports:

@@ -242,6 +242,10 @@ spec:
               value: "dwcp:0.1.0"
             - name: DWCP_NAMESPACES
               value: ""
+            - name: DWCP_ALLOWED_IMAGES
+              value: "*"
+            - name: DWCP_ALLOWED_TEMPLATE_FIELDS
+              value: "*"
             - name: DWCP_VOLUME_ACCESS_MODE
               value: ReadWriteOnce
           ports:

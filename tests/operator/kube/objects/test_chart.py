@@ -12,7 +12,7 @@ import yaml
 from dwcp_operator.kube.objects.storage import AccessMode
 from dwcp_operator.resource import values_schema as cluster_chart
 from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_operator.resource.crds import backup_definition, render
+from dwcp_operator.resource.crds import backup_definition, definition, render
 
 pytestmark = pytest.mark.lint
 
@@ -27,8 +27,8 @@ def test_the_charts_definition_is_up_to_date() -> None:
 
 def test_the_definitions_are_small_enough_for_kubectl_apply() -> None:
     """kubectl stores a copy in an annotation, and annotations are limited to 256 KiB."""
-    for text in (render(), render(backup_definition())):
-        assert len(json.dumps(yaml.safe_load(text), separators=(",", ":"))) < 240 * 1024
+    for crd in (definition(), backup_definition()):
+        assert len(json.dumps(crd, separators=(",", ":"))) < 240 * 1024
 
 
 def test_every_value_of_a_chart_is_in_its_schema() -> None:

@@ -97,8 +97,8 @@ def test_members_are_spread_but_a_small_cluster_still_starts() -> None:
     [
         {"image": "other:2"},
         {"resources": {"limits": {"memory": "1Gi"}}},
-        {"placement": {"priorityClassName": "high"}},
-        {"placement": {"nodeSelector": {"disk": "ssd"}}},
+        {"podTemplate": {"metadata": {"labels": {"team": "shop"}}}},
+        {"podTemplate": {"spec": {"nodeSelector": {"disk": "ssd"}}}},
     ],
     ids=str,
 )
@@ -123,7 +123,7 @@ def test_revisions_stay_the_same_across_versions_of_the_operator() -> None:
 
 
 def test_explicit_defaults_do_not_change_the_revision() -> None:
-    spelt = {"placement": {"tolerations": [], "zones": []}, "upgrade": {}, "resources": {}}
+    spelt = {"placement": {"zones": []}, "upgrade": {}, "resources": {}}
     assert subject(**spelt).cluster.template.revision == subject().cluster.template.revision
 
 
@@ -138,16 +138,18 @@ def test_fields_that_do_not_affect_pods_do_not_change_the_revision() -> None:
 
 
 def test_a_pod_has_the_placement_of_the_spec() -> None:
-    placement = {
-        "nodeSelector": {"disk": "ssd"},
+    template = {
+        "nodeSelector": {"disk": "ssd", "zone": "elsewhere"},
         "priorityClassName": "high",
         "tolerations": [{"key": "dedicated", "operator": "Exists", "effect": "NoSchedule"}],
+    }
+    placement = {
         "zones": [
             {"name": "north", "nodeSelector": {"zone": "n"}},
             {"name": "south", "nodeSelector": {"zone": "s"}},
         ],
     }
-    spec = pod_of(placement=placement)["spec"]
+    spec = pod_of(placement=placement, podTemplate={"spec": template})["spec"]
     assert spec["nodeSelector"] == {"disk": "ssd", "zone": "s"}
     assert spec["priorityClassName"] == "high"
     assert spec["tolerations"][-1] == {

@@ -1,0 +1,181 @@
+"""Decides whether the operator may create a Pod with a user's image, template and claims.
+
+The operator creates Pods with its own rights, for people who may have none. The API server has
+already applied the rules of the CRD. This module repeats them, and adds those that depend on the
+operator's settings or on other objects.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from dwcp_operator.errors import RefusedError
+from dwcp_operator.kube.api import ACCOUNT, CLAIM, Kind, KubeApi
+from dwcp_operator.kube.objects import backup, gateway, names, pod
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Subject
+from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.resource import rules, template_schema
+from dwcp_operator.resource.pods import PodTemplate
+from dwcp_operator.resource.template import PodOverrides
+
+ACCOUNT_LABEL: Final = "dwcp.dev/allow-pod-templates"
+TEMPLATE_BYTES_MAX: Final = 32 * 1024
+"""The status keeps a copy of the members' template, and is written every few seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Role:
+    """A kind of Pod: its template's field, our container, and the names and numbers of ports."""
+
+    field: str
+    container: str
+    ports: tuple[str | int, ...]
+
+
+_MEMBER: Final = _Role(
+    "spec.podTemplate", pod.CONTAINER, ("client", "peer", names.CLIENT_PORT, names.PEER_PORT)
+)
+_GATEWAY: Final = _Role(
+    "spec.gateway.podTemplate",
+    gateway.CONTAINER,
+    ("client", "probes", gateway.PORT, gateway.PROBES_PORT),
+)
+_JOB: Final = _Role(
+    "spec.jobPodTemplate", backup.CONTAINER, ("serve", names.SERVE_PORT, names.ORIGIN_PORT)
+)
+
+
+class Admission:
+    """The checks for one cluster's Pods. They raise RefusedError, or ApiError if in doubt."""
+
+    def __init__(self, api: KubeApi, settings: PodSettings, subject: Subject) -> None:
+        self._api = api
+        self._settings = settings
+        self._subject = subject
+        self._spec = subject.cluster.spec
+
+    async def refusals(self) -> tuple[str, ...]:
+        """Why the resource's Pods would be refused, whether or not one is due. Raises ApiError."""
+        problems = []
+        for check in (self.member, self.gateway, self.job):
+            try:
+                await check()
+            except RefusedError as error:
+                problems.append(str(error))
+        return tuple(dict.fromkeys(problems))
+
+    async def member(self, template: PodTemplate | None = None) -> None:
+        """Check a revision of the members' Pods, by default the one in the resource."""
+        template = template or self._subject.cluster.template
+        self._image(template.image, "spec.image")
+        await self._template(template.pod_template, _MEMBER)
+
+    async def gateway(self) -> None:
+        """Check the gateways' Pods."""
+        if self._spec.gateway is not None:
+            self._image(self._spec.image, "spec.image")
+            await self._template(self._spec.gateway.pod_template, _GATEWAY)
+
+    async def job(self, claim: str | None = None) -> None:
+        """Check a Pod that writes or serves a backup, and the claim with the backups."""
+        await self._template(self._spec.job_pod_template, _JOB)
+        if claim is not None:
+            await self._claim(claim, "the claim for backups")
+
+    def _image(self, image: str | None, place: str) -> None:
+        allowed = self._settings.allowed_images
+        if image is None or image == self._settings.image:
+            return
+        if not any(fnmatchcase(image, pattern) for pattern in allowed):
+            raise RefusedError(
+                f"{place} is {image[:512]}, which the operator's setting allowedImages does not "
+                f"allow: use {' or '.join((self._settings.image, *allowed))}"
+            )
+
+    async def _template(self, template: PodOverrides | None, role: _Role) -> None:
+        if template is None:
+            return
+        written = template.model_dump(mode="json", exclude_none=True)
+        if len(json.dumps(written)) > TEMPLATE_BYTES_MAX:
+            raise RefusedError(
+                f"{role.field} has more than {TEMPLATE_BYTES_MAX} bytes: move scripts and "
+                "configuration into a ConfigMap"
+            )
+        allowed = self._settings.allowed_template_fields
+        for name in (*written.get("metadata", ()), *written.get("spec", ())):
+            if name not in allowed and "*" not in allowed:
+                raise RefusedError(
+                    f"{role.field} sets {name}, which the operator's setting "
+                    "allowedTemplateFields does not allow: remove it"
+                )
+        spec, place = template.spec or {}, f"{role.field}.spec"
+        for problem in _problems(spec, place, role):
+            raise RefusedError(problem)
+        for container in _containers(spec):
+            self._image(container.get("image"), f"{place}: the image of {container['name']}")
+        for volume in spec.get("volumes", ()):
+            if claim := volume.get("persistentVolumeClaim"):
+                await self._claim(claim["claimName"], f"{place}: the claim")
+        if "serviceAccountName" in spec:
+            await self._account(spec["serviceAccountName"], f"{place}.serviceAccountName")
+
+    async def _claim(self, name: str, place: str) -> None:
+        """A copy of a member's volume can have another name, so look at its labels too."""
+        claim = await self._labels(CLAIM, name)
+        if claim is None:
+            raise RefusedError(f"{place} {name} does not exist: create it")
+        if CLUSTER_ID_LABEL in claim:
+            raise RefusedError(f"{place} {name} {rules.OWN_CLAIM}")
+
+    async def _account(self, name: str, place: str) -> None:
+        """We cannot know an account's rights, here or in a cloud. So its owner must agree."""
+        if (await self._labels(ACCOUNT, name) or {}).get(ACCOUNT_LABEL) != "true":
+            raise RefusedError(
+                f"{place} is {name}, which is missing or not allowed in templates. If everyone who "
+                "may edit a DWCPCluster here may have its rights, run: kubectl label "
+                f"serviceaccount {name} {ACCOUNT_LABEL}=true -n {self._subject.namespace}"
+            )
+
+    async def _labels(self, kind: Kind, name: str) -> Mapping[str, str] | None:
+        """An object's labels, or None if it does not exist."""
+        if not re.fullmatch(rules.OBJECT_PATTERN, name):
+            return None  # such a name could lead the request to another object
+        existing = await self._api.get(kind, self._subject.namespace, name)
+        return None if existing is None else existing["metadata"].get("labels") or {}
+
+
+def _containers(spec: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return [*spec.get("containers", ()), *spec.get("initContainers", ())]
+
+
+def _problems(spec: Mapping[str, Any], place: str, role: _Role) -> Iterator[str]:
+    """What is wrong with a template's spec. Only the first answer can be relied on."""
+    yield from template_schema.problems(spec, place)
+    volumes = {volume["name"]: volume for volume in spec.get("volumes", ())}
+    sources = [s for v in volumes.values() for s in v.get("projected", {}).get("sources", ())]
+    has_token = any("serviceAccountToken" in source for source in sources)
+    if (has_token or spec.get("automountServiceAccountToken")) and "serviceAccountName" not in spec:
+        yield f"{place} asks for a token of a ServiceAccount: set serviceAccountName too"
+    ours = next((c for c in spec.get("containers", ()) if c["name"] == role.container), {})
+    if any(part.get("securityContext", {}).get("runAsUser") == 0 for part in (spec, ours)):
+        yield f"{place} sets runAsUser to 0, but DWCP does not run as root: use another id"
+    for container in _containers(spec):
+        here = f"{place}: the container {container['name']}"
+        if container is not ours and (
+            container["name"] == role.container or "image" not in container
+        ):
+            yield f"{here} needs an image and a name of its own; the operator's is {role.container}"
+        for port in container.get("ports", ()):
+            if any(value in role.ports for value in port.values()):
+                yield f"{here} uses a port of DWCP ({', '.join(map(str, role.ports))}): change it"
+        for mount in container.get("volumeMounts", ()):
+            if mount["name"] not in volumes:
+                yield (
+                    f"{here} mounts {mount['name']}, which is not in the template's volumes: add "
+                    "it there; the operator's volumes hold keys, and cannot be mounted"
+                )

@@ -1,0 +1,245 @@
+"""Pod templates against the fake API server: what is merged, what is refused, and what follows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import aiohttp
+import pytest
+from pydantic import ValidationError
+
+from dwcp_operator.kube.admission import ACCOUNT_LABEL, Admission
+from dwcp_operator.kube.api import ApiError
+from dwcp_operator.kube.objects import backup, gateway
+from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.pod import PodSettings, pod
+from dwcp_operator.kube.process.options import from_environment
+from dwcp_operator.resource import crds, rules, template_schema
+from dwcp_operator.resource.backups import DWCPBackup
+from dwcp_operator.resource.template import PodOverrides, with_overrides
+from support.kube.apiserver import ApiServer, serving
+from support.kube.genesis_setup import reconciler
+from support.kube.rounds import condition, rounds, status_of
+from support.kube.subjects import resource, subject
+from support.pod_templates import ADMIN, REFUSED_BY_THE_CRD, sidecar
+
+SETTINGS = PodSettings("dwcp:1")
+SOURCE = {"claim": "backups", "keySecretName": "key", "file": "a", "genesisHash": "0" * 64}
+TOKEN = {"name": "t", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}
+
+
+def with_sidecar(**fields: Any) -> Object:
+    return {"containers": [sidecar("dwcp:1", **fields)]}
+
+
+def with_claim(name: str) -> Object:
+    return {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]}
+
+
+REFUSED_BY_THE_OPERATOR: list[tuple[Object, str]] = [
+    ({"ephemeralContainers": []}, "is not supported in a template"),
+    ({"containers": "all"}, "has the wrong type"),
+    ({"containers": [{"env": []}]}, "name is missing"),
+    ({"containers": [{"name": "replcia"}]}, "the operator's is replica"),
+    ({"initContainers": [sidecar("dwcp:1", name="replica")]}, "a name of its own"),
+    (with_sidecar(ports=[{"containerPort": 7421}]), "uses a port of DWCP"),
+    (with_sidecar(ports=[{"name": "client", "containerPort": 80}]), "uses a port of DWCP"),
+    (with_sidecar(volumeMounts=[{"name": "data", "mountPath": "/x"}]), "cannot be mounted"),
+    (with_sidecar(args=["x" * 33_000]), "more than 32768 bytes"),
+    ({"securityContext": {"runAsUser": 0}}, "does not run as root"),
+    ({"serviceAccountName": "root"}, "kubectl label serviceaccount root"),
+    ({"serviceAccountName": "absent"}, "kubectl label serviceaccount absent"),
+    ({"serviceAccountName": "mesh?root"}, "missing or not allowed"),
+    ({"automountServiceAccountToken": True}, "set serviceAccountName too"),
+    ({"volumes": [TOKEN]}, "set serviceAccountName too"),
+    (with_claim("renamed"), "a member's volume"),
+    (with_claim("absent"), "does not exist"),
+]
+
+
+def neighbors(server: ApiServer) -> None:
+    for plural, name, labels in (
+        ("serviceaccounts", "root", {}),
+        ("serviceaccounts", "mesh", {ACCOUNT_LABEL: "true"}),
+        ("persistentvolumeclaims", "renamed", {"dwcp.dev/cluster-id": "f" * 32}),
+        ("persistentvolumeclaims", "logs", {}),
+    ):
+        server.put(plural, {"metadata": {"name": name, "namespace": "shop", "labels": labels}})
+
+
+def all_pods(owner: Subject) -> list[Object]:
+    """The Pods of a member, a gateway, a backup and a restore."""
+    spec = {"cluster": "demo", "claim": "b", "fromVolume": {"member": "demo-0"}}
+    wanted = DWCPBackup.model_validate({**resource(**spec), "kind": "DWCPBackup"})
+    assert owner.cluster.spec.gateway is not None
+    return [
+        pod(owner, "demo-0", SETTINGS, owner.cluster.template, with_token=True),
+        gateway.deployment(owner, owner.cluster.spec.gateway, SETTINGS)["spec"]["template"],
+        backup.backup_pod(backup.Attempt(wanted, "uid", "demo-1800000000"), owner, SETTINGS),
+        backup.restore_pod(owner, SETTINGS),
+    ]
+
+
+# --- merging ---------------------------------------------------------------------------------
+
+
+def test_every_kind_of_pod_gets_its_template_and_keeps_our_container_first() -> None:
+    def template(container: str) -> Object:
+        ours = {"name": container, "env": [{"name": "TMPDIR", "value": "/mnt"}]}
+        spec = {"containers": [sidecar("mesh:1"), ours], "securityContext": {"runAsUser": 1234}}
+        return {"metadata": {"labels": {"team": container}}, "spec": spec}
+
+    owner = subject(
+        podTemplate=template("replica"),
+        gateway={"podTemplate": template("gateway")},
+        jobPodTemplate=template("backup"),
+        bootstrap={"backup": SOURCE},
+    )
+    for body, name in zip(all_pods(owner), ("replica", "gateway", "backup", "backup"), strict=True):
+        ours, theirs = body["spec"]["containers"]
+        assert (ours["name"], ours["image"], theirs) == (name, "dwcp:1", sidecar("mesh:1"))
+        assert [v["value"] for v in ours["env"] if v["name"] == "TMPDIR"] == ["/mnt"]
+        assert body["metadata"]["labels"]["team"] == name
+        assert body["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] == name
+        security = body["spec"]["securityContext"]
+        assert (security["runAsUser"], security["runAsNonRoot"]) == (1234, True)
+        assert body["spec"]["serviceAccountName"] == "demo-member"
+    reader = backup.reader_pod(owner, "demo-0-ffffffff", SETTINGS)["spec"]
+    assert (len(reader["containers"]), reader["securityContext"]["runAsUser"]) == (1, 1234)
+
+
+def test_a_template_cannot_weaken_a_mandatory_spread() -> None:
+    ours = [{"topologyKey": "node", "whenUnsatisfiable": "DoNotSchedule", "maxSkew": 1}]
+    theirs = [{"topologyKey": "node", "whenUnsatisfiable": "ScheduleAnyway", "maxSkew": 9}]
+    body = {
+        "metadata": {},
+        "spec": {"containers": [{"name": "x"}], "topologySpreadConstraints": ours},
+    }
+    merged = with_overrides(body, PodOverrides(spec={"topologySpreadConstraints": theirs}))
+    assert merged["spec"]["topologySpreadConstraints"] == ours + theirs
+
+
+async def test_claims_follow_the_labels_of_the_spec_and_keep_those_of_others() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        extra = {"labels": {"team": "a", "cost": "b"}, "annotations": {"note": "c d"}}
+        raw = server.put("dwcpclusters", resource(storage=extra))
+        loop, place = reconciler(api, http), ("persistentvolumeclaims", "shop", "demo-0-01234567")
+        await rounds(loop, 2)
+        assert not [w for w in server.writes if w.startswith("PATCH") and "claims" in w]
+        assert server.objects[place]["metadata"]["annotations"]["note"] == "c d"
+        server.objects[place]["metadata"]["labels"]["backup"] = "daily"
+        raw["spec"]["storage"] = {"labels": {"team": "z"}}
+        await rounds(loop, 1)
+        metadata = server.objects[place]["metadata"]
+        assert metadata["labels"] == {**subject().labels("demo-0"), "team": "z", "backup": "daily"}
+        assert "note" not in metadata["annotations"]
+
+
+# --- refusals --------------------------------------------------------------------------------
+
+
+async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_reason() -> None:
+    async with serving() as (server, api):
+        neighbors(server)
+        for spec, reason in (*REFUSED_BY_THE_CRD, *REFUSED_BY_THE_OPERATOR):
+            refusals = await Admission(
+                api, SETTINGS, subject(podTemplate={"spec": spec})
+            ).refusals()
+            assert [r for r in refusals if r.startswith("spec.podTemplate") and reason in r], spec
+        fine = {**with_claim("logs"), "serviceAccountName": "mesh", "hostPID": False}
+        fine["volumes"] += [TOKEN, {"name": "s", "secret": {"secretName": "api-clients"}}]
+        admission = Admission(api, SETTINGS, subject(podTemplate={"spec": fine}))
+        assert await admission.refusals() == ()
+        server.away = True
+        with pytest.raises(ApiError):
+            await admission.member()
+
+
+async def test_the_operators_settings_restrict_images_and_templates() -> None:
+    fields = ("labels", "containers", "initContainers")
+    settings = PodSettings("dwcp:1", allowed_images=("corp/*",), allowed_template_fields=fields)
+    foreign = [sidecar("evil/corp/x")]
+    async with serving() as (_, api):
+
+        async def refusal(**spec: Any) -> str:
+            return "".join(await Admission(api, settings, subject(**spec)).refusals())
+
+        assert not await refusal(image="corp/dwcp:2", podTemplate={"spec": with_sidecar()})
+        assert "allowedImages" in await refusal(image="evil/dwcp:2")
+        assert "allowedImages" in await refusal(jobPodTemplate={"spec": {"containers": foreign}})
+        init = {"spec": {"initContainers": foreign}}
+        assert "allowedImages" in await refusal(gateway={"podTemplate": init})
+        annotated = {"metadata": {"annotations": {"inject": "true"}}}
+        assert "sets annotations" in await refusal(podTemplate=annotated)
+
+
+def test_an_empty_restriction_allows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DWCP_ALLOWED_IMAGES", "")
+    settings = from_environment().settings.pod
+    assert (settings.allowed_images, settings.allowed_template_fields) == ((), ("*",))
+
+
+def test_our_volumes_paths_and_secrets_are_all_reserved() -> None:
+    owner = subject(
+        clients=["default", "web"],
+        tls={"secretName": "users-own"},
+        gateway={"users": {"secretName": "users-own", "clients": ["web"]}},
+        bootstrap={"backup": {**SOURCE, "keySecretName": "users-own"}},
+    )
+    names = [owner.client_key_secret("web"), *map(owner.gateway_secret, ("ca", "client"))]
+    names += [getattr(owner, name) for name in dir(owner) if name.endswith("_secret")]
+    for body in all_pods(owner):
+        for volume in body["spec"]["volumes"]:
+            names.append(volume.get("secret", {}).get("secretName"))
+            assert any(template_schema.problems({"volumes": [{"name": volume["name"]}]}, ""))
+        for mount in body["spec"]["containers"][0]["volumeMounts"]:
+            ours = {"name": "replica", "volumeMounts": [{**mount, "name": "x"}]}
+            assert any(template_schema.problems({"containers": [ours]}, "")), mount
+    for name in {name for name in names if isinstance(name, str)} - {"users-own"}:
+        assert re.search(rules.OWN_SECRET_PATTERN, name), name
+    assert re.search(rules.OWN_CLAIM_PATTERN, owner.claim("demo-0"))
+
+
+def fields_of(node: Object, path: str = "") -> Iterator[tuple[str, Object]]:
+    yield path, node
+    for name, child in node.get("items", node).get("properties", {}).items():
+        yield from fields_of(child, f"{path}.{name}")
+
+
+def test_no_field_of_a_resource_can_name_the_operators_secrets() -> None:
+    specs = (schema["properties"]["spec"] for schema in (crds.schema(), crds.backup_schema()))
+    fields = [field for spec in specs for field in fields_of(spec)]
+    naming = [(p, node) for p, node in fields if node.get("type") == "string"]
+    naming = [(p, node) for p, node in naming if re.search(r"(?i)secret\w*(\.name)?$", p)]
+    assert len(naming) > 30
+    for path, node in naming:
+        assert rules.OWN_SECRET_PATTERN in str(node.get("x-kubernetes-validations")), path
+    for name in (ADMIN, f"{ADMIN}?", f"{ADMIN}/."):
+        with pytest.raises(ValidationError, match="secretName"):
+            subject(gateway={"users": {"secretName": name}})
+
+
+@pytest.mark.parametrize(
+    ("spec", "reason"),
+    [({"serviceAccountName": "root"}, "SpecRefused"), ({"schedulerName": "x"}, "ActionFailed")],
+)
+async def test_a_refused_template_stops_no_member_and_keeps_none_down(
+    spec: Object, reason: str
+) -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.invalid = lambda body: "denied" if "schedulerName" in body.get("spec", {}) else ""
+        raw = server.put("dwcpclusters", resource(image="dwcp:2"))
+        loop = reconciler(api, http)
+        await rounds(loop, 3)
+        status_of(server)["upgrade"]["stable"] = {"image": "dwcp:2"}
+        raw["spec"]["podTemplate"] = {"spec": spec}
+        del server.objects["pods", "shop", "demo-1"]
+        await rounds(loop, 6)
+        assert not [write for write in server.writes if write.endswith("/eviction")]
+        assert not spec.items() <= server.objects["pods", "shop", "demo-1"]["spec"].items()
+        degraded = condition(server, "Degraded")
+        assert degraded["reason"] == reason
+        assert (condition(server, "Stalled")["status"] == "True") == (reason == "SpecRefused")
+        assert degraded["message"].count("kubectl label") == (reason == "SpecRefused")
