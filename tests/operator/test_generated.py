@@ -52,7 +52,7 @@ from dwcp_operator.plan.steps import (
     StopMember,
     WaitFor,
 )
-from dwcp_operator.resource import rules
+from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from support.kube.reports import healthy_report
@@ -179,6 +179,11 @@ def check_refusal(error: ManifestError) -> None:
 
 
 def check_accepted(cluster: DWCPCluster, counted: Callable[[str], None]) -> None:
+    spec = cluster.spec
+    templates = (spec.pod_template, spec.gateway.pod_template if spec.gateway else None)
+    if any(any(template_schema.problems(t.spec or {}, "spec")) for t in templates if t):
+        counted("has a template that is refused later")
+        return
     check_objects(Subject(cluster, UID))
     wanted = desired(cluster, rollout(cluster, None), 0)
     assert wanted.rolling.opens_in_ms >= 0

@@ -69,6 +69,7 @@ UNUSED: Final = {
     "image": None,
     "resources": Resources(),
     "placement": Placement(),
+    "pod_template": None,
     "upgrade": Upgrade(settle_time="0s"),
 }
 """Overrides for fields that apply only to Kubernetes. Without DNS, restarts need no settle time."""

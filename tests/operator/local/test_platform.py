@@ -219,3 +219,12 @@ async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) ->
     signed = (await created(layout)).signed
     assert signed is not None
     assert signed.record.parameters.quota_bytes == 1024**3
+
+
+async def test_fields_for_kubernetes_restart_no_local_member(tmp_path: Path) -> None:
+    fields = "image: other, podTemplate: {spec: {hostname: x}}, fastReads"
+    text = (TEXT % ("", "app")).replace("fastReads", fields)
+    layout, lock = prepare(tmp_path / "d", load_manifest(text))
+    lock.release()
+    template = (await platform_of(layout)).state.cluster.template
+    assert template.revision == MANIFEST.template.revision
