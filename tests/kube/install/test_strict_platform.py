@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from support.kube import backups, openshift, product, registry
+from support.kube import backups, product
+from support.kube.platforms import openshift, registry
+from support.kube.platforms.registry import Registry
 from support.kube.product import RELEASE, SYSTEM, Cluster, Make, client_pod
-from support.kube.registry import Registry
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
