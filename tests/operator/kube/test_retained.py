@@ -300,7 +300,7 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     finish_readers(shop, genesis_hash)
     await shop.run(1)
     server = shop.get("pods", "demo-restore")["spec"]
-    assert {"claimName": f"demo-2-{TAG}", "readOnly": False} in [
+    assert {"claimName": f"demo-2-{TAG}"} in [
         volume.get("persistentVolumeClaim") for volume in server["volumes"]
     ]
     assert genesis_hash in server["containers"][0]["args"]

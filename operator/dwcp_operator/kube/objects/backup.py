@@ -158,7 +158,6 @@ def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
     arguments = ["backup", "read-volume", _VOLUME, "--result", _RESULT]
     body = _pod(subject, metadata, arguments, [], [], settings)
     _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
-    _attach_writable(body)
     body["spec"] |= _one_attempt(subject)
     body = _as_job(body, subject)
     del body["spec"]["containers"][1:]  # a sidecar would keep the volume from the next Pod
@@ -168,7 +167,6 @@ def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
 def recovery_pod(subject: Subject, source: BackupSource, settings: PodSettings) -> Object:
     """The Pod that serves the member's volume `source.claim` like a backup."""
     body = restore_pod(subject, settings, source)
-    _attach_writable(body)
     described = json.dumps([source.genesis_hash, source.accepted_loss])
     body["metadata"].setdefault("annotations", {})[SOURCE_ANNOTATION] = described
     return body
@@ -181,12 +179,6 @@ def recovered_source(pod: Object) -> BackupSource | None:
         return None
     genesis_hash, loss = json.loads(described)
     return BackupSource.model_construct(genesis_hash=genesis_hash, accepted_loss=loss)
-
-
-def _attach_writable(pod: Object) -> None:
-    """Let the node replay a snapshot's journal and apply fsGroup. The container cannot write."""
-    (volume,) = (one for one in pod["spec"]["volumes"] if one["name"] == "backup")
-    volume["persistentVolumeClaim"]["readOnly"] = False
 
 
 def restore_pod(
@@ -259,7 +251,7 @@ def _add_store(pod: Object, store: BackupStore, *, read_only: bool) -> None:
     container["env"] = [{"name": "TMPDIR", "value": _SCRATCH}]
     if store.s3 is None:
         # Only the mount is read-only. The kubelet applies no fsGroup to a read-only claim, so files
-        # that another user id has written would be unreadable.
+        # that another user id has written would be unreadable. Nor could it replay a journal.
         claim = {"claimName": store.claim}
         mount("backup", _VOLUME, {"persistentVolumeClaim": claim}, read_only=read_only)
     else:
