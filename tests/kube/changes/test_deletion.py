@@ -67,7 +67,7 @@ def answer(cluster: Cluster, purpose: str) -> None:
     """Wait for the operator's question, and run the command that it prints for this purpose."""
     cluster.wait_condition("Degraded", "RetainedVolumes")
     cluster.sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
-    assert cluster.condition("Available")["status"] == "False"
+    assert cluster.condition("Ready")["status"] == "False"
     message = cluster.condition("Degraded")["message"]
     (command,) = re.findall(f"{purpose}[^`]*`kubectl ([^`]*)`", message)
     cluster.sandbox.kubectl(*shlex.split(command))
@@ -75,36 +75,6 @@ def answer(cluster: Cluster, purpose: str) -> None:
 
 def revision(cluster: Cluster) -> int:
     return int(json.loads(cluster.dwcp("put", "probe", "x", "--output=json"))["header"]["revision"])
-
-
-def test_original_volumes_are_adopted_with_their_data(
-    make: Make, sandbox: Sandbox, image: str
-) -> None:
-    cluster = make("keep")
-    cluster.wait_all_ready()
-    cluster.start_client(image)
-    cluster.put("key", "value")
-    before, containers = cluster.status(), cluster.containers()
-
-    sandbox.kubectl("delete", "dwcpcluster", "keep", cluster.where, "--cascade=orphan")
-    make("keep").wait_all_ready()
-    assert cluster.containers() == containers, "orphaned members keep running"
-    owners = {pod["metadata"]["ownerReferences"][0]["uid"] for pod in cluster.pods().values()}
-    assert owners == {cluster.raw()["metadata"]["uid"]}
-
-    # The old Pods are still terminating when the new resource arrives, and it asks for more.
-    manifest = velero.stripped(cluster.raw())
-    manifest["spec"]["replicas"] = 7
-    sandbox.kubectl("replace", "--force", "--filename=-", stdin=json.dumps(manifest))
-    assert cluster.raw()["metadata"]["uid"] not in owners
-    cluster.wait_available(90)
-    cluster.wait_members([f"keep-{i}" for i in range(7)], 120)
-    assert cluster.get("key") == "value"
-    cluster.put("after", "adoption")
-    assert cluster.status()["genesisHash"] == before["genesisHash"]
-    assert "VolumesAdopted" in cluster.events()
-    assert "RetainedVolumes" not in cluster.events()
-    delete(cluster)
 
 
 @pytest.fixture
@@ -167,3 +137,33 @@ def test_a_cluster_that_starts_empty_deletes_only_its_own_volumes(
 
     delete(cluster)
     wait_only_retained(cluster, deleted_id)
+
+
+def test_original_volumes_are_adopted_with_their_data(
+    make: Make, sandbox: Sandbox, image: str
+) -> None:
+    cluster = make("keep")
+    cluster.wait_all_ready()
+    cluster.start_client(image)
+    cluster.put("key", "value")
+    before, containers = cluster.status(), cluster.containers()
+
+    sandbox.kubectl("delete", "dwcpcluster", "keep", cluster.where, "--cascade=orphan")
+    make("keep").wait_all_ready()
+    assert cluster.containers() == containers, "orphaned members keep running"
+    owners = {pod["metadata"]["ownerReferences"][0]["uid"] for pod in cluster.pods().values()}
+    assert owners == {cluster.raw()["metadata"]["uid"]}
+
+    # The old Pods are still terminating when the new resource arrives, and it asks for more.
+    manifest = velero.stripped(cluster.raw())
+    manifest["spec"]["replicas"] = 7
+    sandbox.kubectl("replace", "--force", "--filename=-", stdin=json.dumps(manifest))
+    assert cluster.raw()["metadata"]["uid"] not in owners
+    cluster.wait_available(90)
+    cluster.wait_members([f"keep-{i}" for i in range(7)], 120)
+    assert cluster.get("key") == "value"
+    cluster.put("after", "adoption")
+    assert cluster.status()["genesisHash"] == before["genesisHash"]
+    assert "VolumesAdopted" in cluster.events()
+    assert "RetainedVolumes" not in cluster.events()
+    delete(cluster)

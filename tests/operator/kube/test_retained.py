@@ -113,7 +113,8 @@ class Namespace:
 
     def assert_waiting(self, why: str) -> None:
         assert why in condition(self.server, "Degraded")["message"]
-        assert condition(self.server, "Available")["status"] == "False"
+        for kind in ("Available", "Ready"):
+            assert condition(self.server, kind)["status"] == "False"
         (event,) = (one for place, one in self.server.objects.items() if place[0] == "events")
         assert (event["type"], event["reason"]) == ("Warning", "RetainedVolumes")
         assert not [w for w in self.server.writes if re.match("(POST|PATCH) (?!.*events)", w)]
