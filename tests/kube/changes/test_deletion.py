@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from support.kube import product, velero
+from support.backups import velero
+from support.kube import product
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 
@@ -97,11 +98,11 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
     saved = velero.back_up(source)
     velero.restore(sandbox, [one for one in saved if one["kind"] != "DWCPCluster"], elsewhere)
     copy = Cluster(sandbox, elsewhere, "same")
-    sandbox.wait("pod/same-0", "--for=jsonpath={.status.phase}=Running", copy.where)
+    sandbox.wait("pods", "--all", "--for=jsonpath={.status.phase}=Running", copy.where)
 
     def refusal() -> str:
-        log = sandbox.kubectl("logs", "same-0", copy.where)
-        return "" if "restored from a backup" in log else f"a refusal to start, not {log}"
+        logs = (sandbox.kubectl("logs", name, copy.where) for name in copy.pods())
+        return "; ".join(f"a refusal, not {log}" for log in logs if "restored from" not in log)
 
     sandbox.wait_until(refusal, 60)
     velero.restore(sandbox, [one for one in saved if one["kind"] == "DWCPCluster"], elsewhere)

@@ -17,7 +17,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.process.elector import LeaseLostError
 from dwcp_operator.kube.recovery import Reading, newest
-from support.kube import velero
+from support.backups import velero
 from support.kube.apiserver import ApiServer, Object, serving
 from support.kube.genesis_setup import (
     IDENTITIES,
