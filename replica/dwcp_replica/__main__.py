@@ -6,6 +6,7 @@ import asyncio
 import faulthandler
 import logging
 import os
+import signal
 import ssl
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +19,8 @@ from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
+    # A container's first process ignores signals without a handler. Nothing is open yet.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
 from dwcp_replica.lies import STRATEGIES
