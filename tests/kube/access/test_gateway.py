@@ -58,7 +58,7 @@ def cluster(make: Make, image: str) -> Cluster:
         access=[{"client": "web", "read": ["web/"], "write": ["web/"]}],
         gateway={"client": "web"},
     )
-    cluster.wait_available(60)
+    cluster.wait_ready()
     pod = client_pod(cluster.namespace, cluster.name, image)
     pod["spec"]["volumes"] += [
         {"name": "user", "secret": {"secretName": f"{cluster.name}-gateway-client"}},

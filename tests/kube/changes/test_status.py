@@ -10,14 +10,23 @@ from typing import Any
 
 import pytest
 
-from support.kube import backups
-from support.kube.product import ROOT, Cluster, Make
+from support.kube import backups, product
+from support.kube.product import ROOT, Cluster
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
 
 CHART = ROOT / "charts" / "dwcp-cluster"
 REPORTED_S_MAX = 60
+ONE: dict[str, Any] = {"trust": "Crash", "replicas": 1}
+STUCK = {
+    "typo": ({"image": "localhost/dwcp:typo"}, "ImageUnavailable", "typo-2 and typo-3: "),
+    "large": ({"resources": {"requests": {"cpu": "999"}}, **ONE}, "Unschedulable", "cpu"),
+    "class": ({"storage": {"storageClassName": "no"}, **ONE}, "VolumeUnbound", "not found"),
+    "mount": ({"tls": {"secretName": "no"}, **ONE}, "VolumeNotMounted", '"no" not found'),
+    "small": ({"resources": {"limits": {"memory": "24Mi"}}, **ONE}, "OutOfMemory", "limit"),
+}
+"""By the cluster's name: its spec, the reason of Ready, and a part of the message."""
 
 
 def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
@@ -97,6 +106,20 @@ def test_other_planned_work_causes_no_warning(cluster: Cluster) -> None:
         assert cluster.status()["ready"] == ready
 
 
+@pytest.fixture(scope="module")
+def stuck(sandbox: Sandbox) -> Iterator[str]:
+    """The namespace of clusters that cannot start."""
+    product.make_namespace(sandbox, "stuck")
+    for name, (spec, _, _) in STUCK.items():
+        metadata = {"name": name, "namespace": "stuck"}
+        kind = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster"}
+        sandbox.apply({**kind, "metadata": metadata, "spec": spec})
+    yield "stuck"
+    product.remove_namespace(sandbox, "stuck", wait=False)
+
+
+@pytest.mark.faults
+@pytest.mark.usefixtures("stuck")  # they fail while this test waits
 def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Cluster) -> None:
     sandbox, tag = cluster.sandbox, cluster.status()["clusterId"][:8]
     admin = sandbox.get("secret", f"source-{tag}-admin", cluster.where)
@@ -120,29 +143,25 @@ def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Clust
     assert mounted["client.key"] in keys.values()
 
 
+@pytest.mark.faults
+@pytest.mark.parametrize("name", STUCK)
+def test_a_creation_that_is_stuck_names_its_cause_and_warns(
+    sandbox: Sandbox, stuck: str, name: str
+) -> None:
+    cluster, (_, reason, detail) = Cluster(sandbox, stuck, name), STUCK[name]
+
+    def missing() -> str:
+        ready, events = cluster.condition("Ready"), str(warnings(sandbox, stuck))
+        is_named = ready.get("reason") == reason and detail in ready["message"]
+        has_warned = f"{name}: Degraded: {reason}" in events
+        return "" if is_named and has_warned else f"{reason} and its Warning, not {ready}"
+
+    sandbox.wait_until(missing, 30)
+    sandbox.kubectl("delete", "dwcpcluster", name, cluster.where, "--cascade=foreground")
+
+
 @pytest.mark.usefixtures("no_warning")
 def test_deletion_causes_no_warning(cluster: Cluster) -> None:
     sandbox = cluster.sandbox
     sandbox.helm("uninstall", cluster.name, cluster.where, "--wait")
     sandbox.wait_until(lambda: "no Pods" if sandbox.get("pods", cluster.where)["items"] else "", 60)
-
-
-@pytest.mark.faults
-def test_a_creation_that_is_stuck_names_its_cause_and_warns(make: Make, sandbox: Sandbox) -> None:
-    one: dict[str, Any] = {"trust": "Crash", "replicas": 1}
-    stuck = [
-        (make("typo", image="localhost/dwcp:typo"), "ImageUnavailable", "typo-2 and typo-3: "),
-        (make("large", resources={"requests": {"cpu": "999"}}, **one), "Unschedulable", "cpu"),
-        (make("class", storage={"storageClassName": "no"}, **one), "VolumeUnbound", "not found"),
-        (make("mount", tls={"secretName": "no"}, **one), "VolumeNotMounted", '"no" not found'),
-        (make("small", resources={"limits": {"memory": "24Mi"}}, **one), "OutOfMemory", "limit"),
-    ]
-    for cluster, reason, detail in stuck:
-
-        def missing(cluster: Cluster = cluster, words: tuple[str, str] = (reason, detail)) -> str:
-            ready, events = cluster.condition("Ready"), str(warnings(sandbox, cluster.namespace))
-            is_named = ready.get("reason") == words[0] and words[1] in ready["message"]
-            return "" if is_named and f"Degraded: {words[0]}" in events else f"{words}: {ready}"
-
-        sandbox.wait_until(missing, 60)
-    sandbox.kubectl("delete", "dwcpcluster", "--all", stuck[0][0].where)
