@@ -4,7 +4,7 @@ from typing import Final
 
 QUERY: Final = "kubelet"
 """The query parameter of /readyz that marks a kubelet's probe."""
-PERIOD_S: Final = 4
+PERIOD_S: Final = 5
 """The time between two readiness probes."""
 WAIT_S_MAX: Final = 3600
 """A server that answers but is not ready passes its startup probe after this long."""

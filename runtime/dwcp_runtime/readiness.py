@@ -18,7 +18,7 @@ from dwcp_runtime.probe_settings import PERIOD_S
 
 PATIENCE_S: Final = 3.0
 """How long a probe waits for a server to become ready."""
-FRESH_SHARE: Final = 0.25
+FRESH_SHARE: Final = 0.1
 """In this part of the period after a probe, there is still time to stop before the next one."""
 POLL_S: Final = 0.1
 
@@ -37,26 +37,33 @@ class KubeletProbes:
         self._patience_s = patience_s
         self._probed_s = -math.inf
         self._probed = asyncio.Event()
-        self._has_waited = False
 
     async def answer(self, why_not_ready: Callable[[], Awaitable[str | None]]) -> str | None:
         """Why the probe fails, or None. A stopping Pod has left its Services, so it passes."""
         self._probed_s = began_s = time.monotonic()
         self._probed.set()
-        while not self._is_stopping():
-            reason = await why_not_ready()
-            is_late = time.monotonic() - began_s >= self._patience_s
-            if reason is None or (is_late and not self._is_stopping()):
-                return reason
+        asking = asyncio.create_task(self._ask(why_not_ready, began_s + self._patience_s))
+        try:
+            # A check can take seconds, and must not hold the probe until the server is gone.
+            while not self._is_stopping() and not asking.done():
+                await asyncio.wait((asking,), timeout=POLL_S)
+            return None if self._is_stopping() else asking.result()
+        finally:
+            asking.cancel()
+
+    @staticmethod
+    async def _ask(
+        why_not_ready: Callable[[], Awaitable[str | None]], until_s: float
+    ) -> str | None:
+        while (reason := await why_not_ready()) is not None and time.monotonic() < until_s:
             await asyncio.sleep(POLL_S)
-        return None
+        return reason
 
     async def wait_for_gap(self) -> None:
-        """If the server is stopping, wait once until a probe is answered, for a period at most."""
+        """If the server is stopping, wait until a probe is answered, for a period at most."""
         age_s = time.monotonic() - self._probed_s
-        if self._has_waited or not self._is_stopping() or age_s > 2 * self._period_s:
+        if not self._is_stopping() or age_s > 2 * self._period_s:
             return
-        self._has_waited = True
         if age_s > FRESH_SHARE * self._period_s:
             self._probed.clear()
             with suppress(TimeoutError):

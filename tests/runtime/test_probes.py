@@ -36,6 +36,16 @@ async def test_a_server_stops_just_after_a_probe_which_passes() -> None:
     await asyncio.wait_for(gap, 5)
 
 
+async def test_a_slow_check_does_not_hold_the_probe_of_a_stopping_server() -> None:
+    stop = asyncio.Event()
+
+    async def hangs() -> str | None:
+        stop.set()
+        return await asyncio.Future[str]()
+
+    assert await asyncio.wait_for(KubeletProbes(stop.is_set).answer(hangs), 5) is None
+
+
 async def test_a_server_without_a_kubelet_stops_at_once() -> None:
     await asyncio.wait_for(KubeletProbes(lambda: True, period_s=60).wait_for_gap(), 5)
 

@@ -277,7 +277,6 @@ class ReplicaProcess:
                 _log.info("running", extra={"final": running.replay_upto, "mute": running.mute})
                 await self._until_stopped_or_removed(running)
                 await running.hand_over()
-                await self._api.kubelet.wait_for_gap()
                 # Make clients switch to other members now, or their next requests would be lost.
                 self.running = None
                 await self._api.disconnect_clients()

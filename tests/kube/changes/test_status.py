@@ -56,7 +56,8 @@ def no_warning(cluster: Cluster) -> Iterator[None]:
     before = warnings(cluster.sandbox, cluster.namespace)
     yield
     after = warnings(cluster.sandbox, cluster.namespace)
-    assert not "\n".join(text for key, text in after.items() if key not in before)
+    new = [text for key, text in after.items() if key not in before]
+    assert not new, "\n".join(new)
 
 
 def wait_for(cluster: Cluster, missing: Callable[[dict[str, Any]], object]) -> None:
