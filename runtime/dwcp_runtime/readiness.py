@@ -55,8 +55,10 @@ class KubeletProbes:
     async def _ask(
         why_not_ready: Callable[[], Awaitable[str | None]], until_s: float
     ) -> str | None:
-        while (reason := await why_not_ready()) is not None and time.monotonic() < until_s:
+        reason = await why_not_ready()
+        while reason is not None and time.monotonic() < until_s:
             await asyncio.sleep(POLL_S)
+            reason = await why_not_ready()
         return reason
 
     async def wait_for_gap(self) -> None:

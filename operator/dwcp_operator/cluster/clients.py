@@ -131,10 +131,16 @@ class Clients:
     def concerns(self) -> Iterator[Concern]:
         """The clients whose keys are lost."""
         known = self._genesis.membership()
-        if not self._genesis.published or known is None or not known.is_current:
+        stored = self._platform.state.genesis
+        if not self._genesis.published or known is None or stored is None:
             return
         with suppress(StoreError):  # reported by the step that needs them
-            if lost := self._lost():
+            if not known.is_current:  # as in a hibernated cluster, after a restart of the operator
+                if stored.published is None or not self._platform.has_keys(tokens=False):
+                    advice = "restore them, or start the members so that they can be repaired"
+                    message = f"keys or files of the clients are missing: {advice}"
+                    yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
+            elif lost := self._lost():
                 asked = (f"{rotation_annotation(n)}={_replacement(k)}" for n, k in lost.items())
                 yield Concern(
                     EventReason.SECRET_MISSING,

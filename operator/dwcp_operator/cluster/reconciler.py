@@ -195,7 +195,7 @@ class Reconciler:
         if documents is not None and ready and not paused:
             self._agreed.want(documents.settings())
         seen = self._with_waits(seen)
-        self._settled = not seen.steps and not any(self._platform.concerns(seen))
+        self._settled = not seen.steps and not self._losses(seen)
         trouble = self._lasting_trouble(seen)
         if trouble and trouble != self._reported:
             await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
@@ -205,6 +205,10 @@ class Reconciler:
             self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
             self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored))
         return self._delay_s(seen.steps)
+
+    def _losses(self, seen: Situation) -> tuple[Concern, ...]:
+        """Problems that the user may solve without causing an event, as by restoring a Secret."""
+        return (*self._platform.concerns(seen), *self._executor.clients.concerns())
 
     def _with_waits(self, seen: Situation) -> Situation:
         return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))
@@ -364,7 +368,7 @@ class Reconciler:
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys})
         expiring = certificate_concerns(certificates, time.time())
-        lost = (*self._platform.concerns(seen), *self._executor.clients.concerns())
+        lost = self._losses(seen)
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in state.refusals]
         concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
         for concern in (*concerns, *state.concerns):
