@@ -161,7 +161,7 @@ def _problems(spec: Mapping[str, Any], place: str, role: _Role) -> Iterator[str]
     has_token = any("serviceAccountToken" in source for source in sources)
     if (has_token or spec.get("automountServiceAccountToken")) and "serviceAccountName" not in spec:
         yield f"{place} asks for a token of a ServiceAccount: set serviceAccountName too"
-    ours = next((c for c in spec.get("containers", ()) if c["name"] == role.container), {})
+    ours: Any = next((c for c in spec.get("containers", ()) if c["name"] == role.container), {})
     if any(part.get("securityContext", {}).get("runAsUser") == 0 for part in (spec, ours)):
         yield f"{place} sets runAsUser to 0, but DWCP does not run as root: use another id"
     for container in _containers(spec):

@@ -48,7 +48,7 @@ def _merged(ours: Any, theirs: Any, field: str = "") -> Any:
         return list({variable["name"]: variable for variable in (*ours, *theirs)}.values())
     if key := _MERGE_KEYS.get(field):
         # A constraint that the resource makes mandatory must not be weakened.
-        patches = [
+        patches: list[Any] = [
             next((t for t in theirs if t[key] == item[key]), {})
             if item.get("whenUnsatisfiable") != "DoNotSchedule"
             else {}

@@ -55,8 +55,8 @@ def _never(shape: type, why: str) -> _Node:
     if shape is bool:
         return _Node(bool, {}, (_Rule("!self", lambda value: not value, problem),))
     anything = {"x-kubernetes-preserve-unknown-fields": True}
-    schema = {dict: anything, list: {"items": {"type": "object", **anything}}}.get(shape, {})
-    return _Node(shape, schema, (_Rule("false", lambda _: False, problem),))
+    schemas: dict[type, Any] = {dict: anything, list: {"items": {"type": "object", **anything}}}
+    return _Node(shape, schemas.get(shape, {}), (_Rule("false", lambda _: False, problem),))
 
 
 def _name(reserved: str, problem: str) -> _Node:
@@ -321,7 +321,7 @@ def problems(value: Any, place: str, shape: Any = _POD) -> Iterator[str]:
     if not isinstance(value, kind):
         yield f"{place} has the wrong type: write it as in a Pod"
         return
-    if isinstance(node.shape, dict):
+    if isinstance(node.shape, dict) and isinstance(value, dict):
         for name in node.schema.get("required", ()):
             if name not in value:
                 yield f"{place}.{name} is missing: write it"

@@ -71,7 +71,8 @@ def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
     """True for a claim that has not been stamped, because its cluster never had a genesis."""
-    return _stamp(existing).replace("-", "") == existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
+    cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
+    return _stamp(existing).replace("-", "") == cluster_id
 
 
 def stamp_patch(existing: Mapping[str, Any]) -> Object | None:
