@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import signal
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -19,6 +20,9 @@ from support.sandbox.shell import SandboxError
 CONFORMANCE = Path(__file__).resolve().parents[2] / "shared" / "conformance"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
+
+# A background job ignores SIGINT, and so would the commands that tests interrupt.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The run time of an example doesn't matter here.
 settings.register_profile("dwcp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
