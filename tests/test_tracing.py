@@ -155,7 +155,8 @@ def test_pods_get_the_collector_from_the_manifest() -> None:
     member = pod.pod(traced, "demo-1", settings, template, with_token=False)
     gateways = gateway.deployment(traced, traced.cluster.spec.gateway, settings)
     for template_or_pod in (member, gateways["spec"]["template"]):
-        variables = {v["name"]: v["value"] for v in template_or_pod["spec"]["containers"][0]["env"]}
+        [container] = template_or_pod["spec"]["containers"]
+        variables = {variable["name"]: variable.get("value") for variable in container["env"]}
         assert variables["DWCP_TRACING"] == "1"
         assert variables["OTEL_EXPORTER_OTLP_ENDPOINT"] == "http://otel:4318"
         assert variables["OTEL_TRACES_SAMPLER_ARG"] == "0.05"

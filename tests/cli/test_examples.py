@@ -18,6 +18,7 @@ from dwcp_sim import command as simulator
 EXAMPLES = examples.EXAMPLES | simulator.EXAMPLES
 pytestmark = pytest.mark.lint
 
+FOLDERS = ("backups", "certificates", ".dwcp/members/demo-0")
 FILES = ("anchor.json", "ca.crt", "cluster.yaml", "demo.dwcpbackup", "proofs.json", "sites.yaml")
 
 
@@ -45,7 +46,8 @@ def test_the_help_shows_valid_examples(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("backups").mkdir()
+    for name in FOLDERS:
+        Path(name).mkdir(parents=True)
     for name in FILES:
         Path(name).touch()
     _, shown = CliRunner().invoke(dwcp, [*path.split(), "--help"]).stdout.split("Examples:")
