@@ -12,13 +12,19 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from dwcp_operator.errors import RefusedError
 from dwcp_operator.kube.api import ACCOUNT, CLAIM, Kind, KubeApi
 from dwcp_operator.kube.objects import backup, gateway, names, pod
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Subject
+from dwcp_operator.kube.objects.names import (
+    CLUSTER_ID_LABEL,
+    CLUSTER_LABEL,
+    RESTORED_LABEL,
+    Subject,
+)
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.template import PodOverrides
@@ -58,6 +64,14 @@ class Admission:
         self._settings = settings
         self._subject = subject
         self._spec = subject.cluster.spec
+        self._owns_account = False
+
+    @classmethod
+    def of(cls, api: KubeApi, settings: PodSettings, snapshot: Snapshot) -> Self:
+        """The checks for a cluster that was just read. This saves a request."""
+        self = cls(api, settings, snapshot.subject)
+        self._owns_account = snapshot.find(ACCOUNT, snapshot.subject.account) is not None
+        return self
 
     async def refusals(self) -> tuple[str, ...]:
         """Why the resource's Pods would be refused, whether or not one is due. Raises ApiError."""
@@ -98,6 +112,8 @@ class Admission:
             )
 
     async def _template(self, template: PodOverrides | None, role: _Role) -> None:
+        if template is None or "serviceAccountName" not in (template.spec or {}):
+            await self._default_account()
         if template is None:
             return
         written = template.model_dump(mode="json", exclude_none=True)
@@ -113,6 +129,10 @@ class Admission:
                     f"{role.field} sets {name}, which the operator's setting "
                     "allowedTemplateFields does not allow: remove it"
                 )
+        if RESTORED_LABEL in written.get("metadata", {}).get("labels", ()):
+            raise RefusedError(
+                f"{role.field} has the label {RESTORED_LABEL}, which stops a member: remove it"
+            )
         spec, place = template.spec or {}, f"{role.field}.spec"
         for problem in _problems(spec, place, role):
             raise RefusedError(problem)
@@ -140,6 +160,17 @@ class Admission:
                 "may edit a DWCPCluster here may have its rights, run: kubectl label "
                 f"serviceaccount {name} {ACCOUNT_LABEL}=true -n {self._subject.namespace}"
             )
+
+    async def _default_account(self) -> None:
+        """Its name follows from the cluster's, so a user could aim at an existing account."""
+        subject = self._subject
+        labels = None if self._owns_account else await self._labels(ACCOUNT, subject.account)
+        if labels is not None and labels.get(CLUSTER_LABEL) != subject.name:
+            raise RefusedError(
+                f"the Pods would get the rights of the ServiceAccount {subject.account}, which "
+                "does not belong to this cluster: give the cluster another name"
+            )
+        self._owns_account = True
 
     async def _labels(self, kind: Kind, name: str) -> Mapping[str, str] | None:
         """An object's labels, or None if it does not exist."""

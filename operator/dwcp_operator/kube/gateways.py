@@ -198,7 +198,7 @@ class Gateways:
             if name not in snapshot.given and is_being_issued(snapshot, subject.gateway_name):
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
-        await Admission(self._writer.api, self._settings, subject).gateway()
+        await Admission.of(self._writer.api, self._settings, snapshot).gateway()
         # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
         mounted = (subject.client_secret(client) for client in build.clients(subject, asked))
         if not all(snapshot.find(SECRET, secret) for secret in mounted):

@@ -122,7 +122,6 @@ class KubePlatform:
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
-        self._reported = ""
         self._new_claims: set[str] = set()
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
@@ -137,8 +136,8 @@ class KubePlatform:
     def _subject(self) -> Subject:
         return self._current.subject
 
-    def _admission(self, subject: Subject) -> Admission:
-        return Admission(self._writer.api, self._settings.pod, subject)
+    def _admission(self, snapshot: Snapshot) -> Admission:
+        return Admission.of(self._writer.api, self._settings.pod, snapshot)
 
     # --- the resource ----------------------------------------------------------------------------
 
@@ -177,7 +176,7 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
-        self._refusals = await self._admission(snapshot.subject).refusals()
+        self._refusals = await self._admission(snapshot).refusals()
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         self._remember(replace(snapshot, causes=causes))
@@ -211,18 +210,11 @@ class KubePlatform:
         raw = await self._writer.api.get(CLUSTER, self._namespace, self._name)
         if raw is None:
             return
-        if problem != self._reported:
-            await self._events.post_on(raw, reason, problem, kind="Warning")
-        self._reported = problem
-        await self._show(raw, problem, reason)
-
-    async def _show(self, raw: Object, trouble: str, reason: EventReason) -> None:
-        """Show the problem in the conditions."""
         status, generation = raw.get("status") or {}, raw["metadata"].get("generation", 0)
         previous: tuple[Condition, ...] = ()
         with suppress(ValidationError):
             previous = tuple(map(Condition.model_validate, status.get("conditions", ())))
-        shown = unusable(previous, reason, trouble, generation, utc_now())
+        shown = unusable(previous, reason, problem, generation, utc_now())
         if shown == previous:
             return
         conditions = [one.model_dump(mode="json", by_alias=True) for one in shown]
@@ -233,12 +225,14 @@ class KubePlatform:
         except ApiError as refused:
             if not (refused.is_conflict or refused.is_missing):
                 raise
+        else:
+            await self._events.post_on(raw, reason, problem, kind="Warning")
 
     # --- supporting objects ----------------------------------------------------------------------
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Reconcile Services, policies, the budget, monitoring, gateways and owner references."""
-        snapshot, subject, self._reported = self._current, self._subject, ""
+        snapshot, subject = self._current, self._subject
         faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
         yield from takeover.actions(self._writer, self._events, snapshot)
         for body in (
@@ -388,7 +382,7 @@ class KubePlatform:
             return
         if (CLAIM.kind, subject.claim(name)) in self._current.taken:
             raise TakenError(CLAIM.kind, subject.claim(name))
-        await self._admission(subject).member(template)
+        await self._admission(self._current).member(template)
         if self._would_wait(name):
             return
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
@@ -415,7 +409,7 @@ class KubePlatform:
         existing = self._current.find(POD, name)
         if existing is None or is_terminating(existing):
             return False
-        await self._admission(self._subject).member(template)
+        await self._admission(self._current).member(template)
         if (problem := lost_secrets.members_tls_problem(self._current)) is not None:
             raise StoreError(f"it would not start again, because {problem}")
         body = pod(self._subject, name, self._settings.pod, template, with_token=False)
@@ -635,7 +629,7 @@ class KubePlatform:
         if self._current.find(POD, subject.restore_name) is not None:
             return
         restore = None if subject.recovered_from else subject.cluster.spec.restore
-        await self._admission(subject).job(None if restore is None else restore.claim)
+        await self._admission(self._current).job(None if restore is None else restore.claim)
         if subject.recovered_from is None:
             await self._writer.create_pod(backup.restore_pod(subject, settings))
         elif source := await recovery.choose_source(self._writer, self._current, settings):

@@ -542,6 +542,7 @@ class DWCPCluster(Model):
     @property
     def template(self) -> PodTemplate:
         """The user's settings for the members' Pods."""
+        restart = self.metadata.annotations.get(RESTART_ANNOTATION)
         return PodTemplate(
             image=self.spec.image,
             resources=self.spec.resources,
@@ -550,5 +551,5 @@ class DWCPCluster(Model):
             features=self.spec.features,
             log_retention=self.spec.log_retention,
             tracing=self.spec.tracing,
-            restart=self.metadata.annotations.get(RESTART_ANNOTATION),
+            restart=restart and restart[:253],
         )

@@ -10,12 +10,14 @@ import aiohttp
 import pytest
 from pydantic import ValidationError
 
+from dwcp_operator.errors import RefusedError
 from dwcp_operator.kube.admission import ACCOUNT_LABEL, Admission
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.objects import backup, gateway
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import RESTORED_LABEL, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings, pod
 from dwcp_operator.kube.process.options import from_environment
+from dwcp_operator.kube.snapshot import subject_of
 from dwcp_operator.resource import crds, rules, template_schema
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.template import PodOverrides, with_overrides
@@ -121,6 +123,28 @@ def test_a_template_cannot_weaken_a_mandatory_spread() -> None:
     assert merged["spec"]["topologySpreadConstraints"] == ours + theirs
 
 
+def test_a_template_does_not_repeat_the_limit_for_nodes() -> None:
+    """Kubernetes refuses a Pod with two mandatory constraints for one key."""
+    theirs = [{"topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"}]
+    owners = (
+        subject(placement={"nodeSpread": "Required"}, podTemplate={"spec": spec})
+        for spec in ({}, {"topologySpreadConstraints": theirs})
+    )
+    plain, merged = (
+        pod(o, "demo-0", SETTINGS, o.cluster.template, with_token=True) for o in owners
+    )
+    assert merged["spec"] == plain["spec"]
+
+
+def test_odd_values_that_the_api_server_accepts_are_merged() -> None:
+    ours = {"name": "replica", "resources": {"requests": {"nodeSelector": 1}}}
+    raw = resource(podTemplate={"spec": {"containers": [ours]}})
+    raw["metadata"]["annotations"] = {"dwcp.dev/restart": "x" * 300}
+    owner = subject_of(raw)
+    body = pod(owner, "demo-0", SETTINGS, owner.cluster.template, with_token=True)
+    assert body["spec"]["containers"][0]["resources"]["requests"]["nodeSelector"] == 1
+
+
 async def test_claims_follow_the_labels_of_the_spec_and_keep_those_of_others() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         extra = {"labels": {"team": "a", "cost": "b"}, "annotations": {"note": "c d"}}
@@ -148,6 +172,8 @@ async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_r
                 api, SETTINGS, subject(podTemplate={"spec": spec})
             ).refusals()
             assert [r for r in refusals if r.startswith("spec.podTemplate") and reason in r], spec
+        copied = subject(podTemplate={"metadata": {"labels": {RESTORED_LABEL: "x"}}})
+        assert RESTORED_LABEL in "".join(await Admission(api, SETTINGS, copied).refusals())
         fine = {**with_claim("logs"), "serviceAccountName": "mesh", "hostPID": False}
         fine["volumes"] += [TOKEN, {"name": "s", "secret": {"secretName": "api-clients"}}]
         admission = Admission(api, SETTINGS, subject(podTemplate={"spec": fine}))
@@ -155,6 +181,20 @@ async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_r
         server.away = True
         with pytest.raises(ApiError):
             await admission.member()
+
+
+async def test_a_cluster_cannot_be_named_after_the_account_of_somebody_else() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        metadata = {"name": "demo-member", "namespace": "shop"}
+        server.put("serviceaccounts", {"kind": "ServiceAccount", "metadata": metadata})
+        server.put("dwcpclusters", resource())
+        await rounds(reconciler(api, http), 3)
+        assert not server.names("pods")
+        assert "give the cluster another name" in condition(server, "Stalled")["message"]
+        admission = Admission(api, SETTINGS, subject(gateway={}))
+        for check in (admission.gateway, admission.job):
+            with pytest.raises(RefusedError):
+                await check()
 
 
 async def test_the_operators_settings_restrict_images_and_templates() -> None:

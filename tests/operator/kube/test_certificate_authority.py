@@ -149,3 +149,8 @@ def test_a_stored_authority_is_loaded_and_a_damaged_one_is_refused() -> None:
     ):
         with pytest.raises(ValueError, match=r".+"):
             Authority.load(damaged)
+
+
+def test_the_longest_names_fit_into_a_certificate() -> None:
+    ca = authority(None, f"{'n' * 63}/{'c' * 50}-gateway", NOW)
+    assert renewed(None, ca, "c" * 63, HOSTS, NOW)
