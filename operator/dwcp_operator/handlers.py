@@ -82,7 +82,7 @@ async def wake(
 
 @kopf.on.probe(id="operator")
 async def check_loops(memo: kopf.Memo, **_: Any) -> dict[str, object]:
-    """Fail the liveness probe if a loop hangs or keeps crashing."""
+    """Fail the liveness probe if a loop hangs."""
     health = memo.operator.health()
     if problem := health.problem():
         raise kopf.PermanentError(problem)

@@ -71,8 +71,6 @@ class Loops:
         self._counts = {CLUSTER.kind: metrics.clusters, BACKUP.kind: metrics.backups}
         self._slots = asyncio.Semaphore(ROUNDS_MAX)
         self._running: dict[Name, _Running] = {}
-        self._crashed: dict[Name, float] = {}
-        """The last beat of each loop that has crashed and finished no round since."""
 
     def notice(self, name: Name, versions: Iterable[str]) -> None:
         """Start a round that reads everything, unless these versions were noticed before.
@@ -81,16 +79,17 @@ class Loops:
         to be missing would get its member replaced.
         """
         current = frozenset(versions)
-        if not current:
-            self._crashed.pop(name, None)
         running = self._running.get(name)
         if running is not None and running.versions != hash(current):
             running.versions = hash(current)
             running.woken.set()
 
     def age_s(self) -> float:
-        """Seconds since the slowest loop's last round ended. An API error ends a round too."""
-        beats = [*self._crashed.values(), *(one.beat for one in self._running.values())]
+        """Seconds since the slowest loop's last round ended. An API error ends a round too.
+
+        Crashes do not count: whoever may create one resource could restart the operator for all.
+        """
+        beats = [one.beat for one in self._running.values()]
         return self._clock() - min(beats) if beats else 0.0
 
     async def run(self, name: Name, loop: Loop) -> None:
@@ -105,7 +104,6 @@ class Loops:
             await self._rounds(name, loop, running)
         except Exception as error:
             self._metrics.errors.labels(type(error).__name__).inc()
-            self._crashed.setdefault(name, running.beat)
             raise
         finally:
             try:
@@ -124,7 +122,6 @@ class Loops:
                     loop.touch()
                 delay_s, errors = await self._round(name, loop, errors)
             running.beat = self._clock()
-            self._crashed.pop(name, None)
             if delay_s is None:
                 return
             with suppress(TimeoutError):

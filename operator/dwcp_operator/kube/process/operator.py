@@ -27,6 +27,7 @@ from dwcp_operator.kube.process.loops import Loop, Loops, Name
 from dwcp_operator.kube.process.options import Options
 from dwcp_operator.kube.process.scope import RESOURCES, Scope, survey
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.status.event_reasons import EventReason
 from dwcp_runtime.http_server import HttpServer, runner_of
 
 LEASE_NAME: Final = "dwcp-operator"
@@ -117,14 +118,23 @@ class Operator:
             await self.loops.run(name, self._loop(name))
         except LeaseLostError as error:
             _exit_for(error)
+        except Exception as error:
+            if name.kind != BACKUP.kind:  # or its last status would stay, and may say Healthy
+                problem = f"the operator fails here: see the {type(error).__name__} in its log"
+                with suppress(ApiError):
+                    await self._platform(name).report_unusable(EventReason.ACTION_FAILED, problem)
+            raise
 
     def _loop(self, name: Name) -> Loop:
+        if name.kind != BACKUP.kind:
+            return Reconciler(self._platform(name), self._http, self.metrics)
+        writer = Writer(self._api, self._elector.require)
+        return BackupReconciler(writer, self._settings, self.metrics, name.namespace, name.name)
+
+    def _platform(self, name: Name) -> KubePlatform:
         writer, where = Writer(self._api, self._elector.require), (name.namespace, name.name)
-        if name.kind == BACKUP.kind:
-            return BackupReconciler(writer, self._settings, self.metrics, *where)
         events = Events(self._api, self._options.identity)
-        platform = KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
-        return Reconciler(platform, self._http, self.metrics)
+        return KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
 
     async def _lead(self) -> None:
         while True:

@@ -93,7 +93,7 @@ async def test_health_fails_while_a_round_does_not_end() -> None:
         await until(lambda: is_alive(loops), what="the round's end")
 
 
-async def test_health_fails_if_a_loop_crashes_each_time_that_kopf_restarts_it() -> None:
+async def test_a_loop_that_keeps_crashing_does_not_restart_the_operator() -> None:
     now = [1000.0]
     loops = Loops(OperatorMetrics(), lambda: now[0])
     for _ in range(3):
@@ -101,9 +101,7 @@ async def test_health_fails_if_a_loop_crashes_each_time_that_kopf_restarts_it() 
         with pytest.raises(KeyError):
             await loops.run(DEMO, Rounds(KeyError("a bug")))
         now[0] += AGE_S_MAX / 2
-    assert not is_alive(loops)
-    async with running(loops, Rounds(), DEMO):
-        assert is_alive(loops)
+    assert is_alive(loops)
 
 
 @pytest.mark.slow
