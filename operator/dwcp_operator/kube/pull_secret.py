@@ -14,6 +14,7 @@ from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import PodSettings
+from dwcp_operator.kube.retained import controller_of
 from dwcp_operator.kube.snapshot import is_ours
 from dwcp_operator.kube.writer import TakenError, Writer
 
@@ -41,9 +42,11 @@ class PullSecret:
             await self._writer.create(wanted)
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
-        elif copy.get("data") != wanted["data"]:
+        elif copy.get("data") != wanted["data"] or controller_of(copy) is None:
+            # An adopted copy needs its owner back, or the credentials would outlive the cluster.
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
-            await self._writer.merge(copy, {"metadata": version, "data": wanted["data"]})
+            metadata = {**version, "ownerReferences": [subject.owner()]}
+            await self._writer.merge(copy, {"metadata": metadata, "data": wanted["data"]})
 
     async def is_outdated(self, subject: Subject) -> bool:
         """Whether `reconcile` has something to repair or to report. Raises ApiError."""

@@ -28,6 +28,7 @@ from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
 ORIGIN_BYTES_MAX: Final = 4096
+_FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key", "crt")}
 
 _decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
 
@@ -37,8 +38,12 @@ def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable
     subject = snapshot.subject
     if not subject.restores:
         return
-    if snapshot.find(SECRET, subject.restore_secret) is None:
+    # Members mount it long after the restore, and cannot start if a file is missing.
+    held = snapshot.find(SECRET, subject.restore_secret)
+    if held is None:
         yield "keys of the restore", writer.create(new_secret(subject))
+    elif not secrets.data_of(held).keys() >= _FILES:
+        yield "keys of the restore", writer.ensure(snapshot, new_secret(subject))
     for body in (backup.restore_policy(subject), backup.restore_service(subject)):
         yield f"{body['kind']} of the restore", writer.ensure(snapshot, body)
 

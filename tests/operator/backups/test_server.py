@@ -105,3 +105,14 @@ async def test_the_operator_believes_only_the_real_server(
                 monkeypatch.setattr("dwcp_operator.kube.restore.ORIGIN_PORT", port)
                 seen = await platform.served_backup(begun=False)
             assert (seen.state, "TLS certificate" in seen.problem) == (state, keys is not real)
+
+
+async def test_keys_that_members_cannot_mount_are_replaced() -> None:
+    backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
+        place = ("secrets", "shop", subject().restore_secret)
+        await rounds(reconciler(api, http), 1)
+        del server.objects[place]["data"]["member.key"]
+        await rounds(reconciler(api, http), 1)
+        assert "member.key" in server.objects[place]["data"]

@@ -46,6 +46,9 @@ async def test_only_credentials_are_copied_and_the_copy_follows_the_originals() 
         store(server, "new", {".dockerconfigjson": {"auths": {"a": 3}}})
         await pull.reconcile(subject())
         assert copied(server)[".dockerconfigjson"]["auths"] == {"a": 3, "b": 2}
+        del server.objects[COPY]["metadata"]["ownerReferences"]
+        await pull.reconcile(subject())
+        assert server.objects[COPY]["metadata"]["ownerReferences"] == [subject().owner()]
         del server.objects[COPY]
         await pull.reconcile(subject())
         assert COPY in server.objects
