@@ -96,4 +96,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create]
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+# On OpenShift, only those who may delete an object may change its owner. The operator does that when
+# spec.storage.reclaim changes, and when it adopts a cluster.
+- apiGroups: [""]
+  resources: [persistentvolumeclaims, serviceaccounts]
+  verbs: [delete]
+- apiGroups: [networking.k8s.io]
+  resources: [networkpolicies]
+  verbs: [delete]
+{{- end }}
 {{- end }}
