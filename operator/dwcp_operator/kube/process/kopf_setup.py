@@ -40,6 +40,8 @@ def configure(settings: kopf.OperatorSettings) -> None:
     settings.scanning.disabled = True  # it would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
+    # kopf removes a finalizer that it does not need, and other kopf operators use the default name.
+    settings.persistence.finalizer = "dwcp.dev/unused"
     settings.persistence.progress_storage = kopf.MultiProgressStorage([])
     settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import kopf
 import psutil
 import pytest
 
@@ -18,7 +19,7 @@ from dwcp_operator.kube.process.kopf_setup import FirstLists
 from dwcp_operator.kube.process.ownership import version_of
 from dwcp_operator.kube.process.scope import OWNED, RESOURCES
 from support.kube.apiserver import Object, WatchedApiServer, merged, serving_watches
-from support.kube.subjects import resource
+from support.kube.subjects import resource, subject
 from support.replica.ports import free_port
 from support.replica.wait import until
 
@@ -58,6 +59,9 @@ def change(server: WatchedApiServer, place: tuple[str, str, str], patch: Object)
 async def test_kopf_run_reconciles_filters_on_the_server_and_writes_nothing_itself(
     server: WatchedApiServer,
 ) -> None:
+    metadata = subject().kept_metadata("held")
+    metadata["finalizers"] = [kopf.OperatorSettings().persistence.finalizer]  # another operator's
+    server.put("configmaps", {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})
     async with operator("kopf", "run", "-A", "-m", "dwcp_operator.handlers") as process:
         await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
         await until(lambda: len(server.selectors) == len(OWNED + RESOURCES), what="watches")
@@ -68,6 +72,7 @@ async def test_kopf_run_reconciles_filters_on_the_server_and_writes_nothing_itse
         assert await asyncio.wait_for(process.wait(), 30) == 0
     assert server.objects[LEASE]["spec"]["holderIdentity"] == ""
     assert [w for w in server.writes if "/dwcpclusters/" in w and "/status" not in w] == []
+    assert [w for w in server.writes if w.endswith("/held")] == []
 
 
 @pytest.mark.slow
