@@ -28,6 +28,7 @@ from dwcp_operator.kube.member_state import container_exit, has_ended, is_termin
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.kube.platform import Settings
+from dwcp_operator.kube.retained import controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
@@ -45,7 +46,6 @@ IDLE_S: Final = 30.0
 PERMIT_MS: Final = 900_000
 FAILURES_STALLED: Final = 3
 _TYPES: Final = ("Complete", "Ready", "Stalled")
-_NEED_HELP: Final = ("Unreadable", "SecretMissing")
 
 
 class BackupReconciler:
@@ -74,6 +74,11 @@ class BackupReconciler:
         """Remove the resource's metric."""
         self._hide_deadline()
 
+    async def report_failure(self, problem: str) -> None:
+        """Show in the status that rounds fail."""
+        if raw := await self._writer.api.get(BACKUP, self._namespace, self._name):
+            await self._write_status(raw, _status_of(raw), need=("ActionFailed", problem))
+
     async def round(self) -> float | None:
         """One round; seconds until the next, or None when the resource is gone.
 
@@ -91,12 +96,11 @@ class BackupReconciler:
             wanted = DWCPBackup.model_validate(plain)
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
-            await self._write_status(
-                raw, _status_of(raw), "Unknown", "Unreadable", str(first["msg"])
-            )
+            await self._write_status(raw, _status_of(raw), need=("Unreadable", str(first["msg"])))
             return IDLE_S
         self._show_deadline(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
+        pods = [pod for pod in pods if controller_of(pod) == self._uid]
         for pod in pods:
             await self._finish_attempt(raw, pod)
         return POLL_S if pods else await self._start_when_due(raw, wanted)
@@ -151,7 +155,7 @@ class BackupReconciler:
             after = before.model_copy(update={"failures": before.failures + 1})
             await self._write_status(raw, _tried(after), "False", "Failed", why)
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
-        if permit is not None:
+        if permit is not None and controller_of(permit) == self._uid:  # anybody can name a Pod
             await self._writer.delete(permit)
         await self._writer.delete(pod)
 
@@ -160,11 +164,9 @@ class BackupReconciler:
         spec = wanted.spec
         due_ms = due_in_ms(spec.every_ms, before.taken, before.failures, _since_ms(before))
         if spec.suspend or due_ms is None or due_ms > 0:
-            old = before.conditions[0] if before.conditions else None
-            now = (old.status, old.reason, old.message) if old else ("Unknown", "Waiting", "")
             is_over = spec.suspend or due_ms is None
             lost = None if is_over else await self._lost_secret(spec)
-            await self._write_status(raw, before, *now, lost=lost)
+            await self._write_status(raw, before, need=("SecretMissing", lost) if lost else None)
             return IDLE_S if is_over or due_ms is None else min(due_ms / 1000, IDLE_S)
         problem = await self._start(raw, wanted)
         if problem is not None:
@@ -236,27 +238,27 @@ class BackupReconciler:
                 )
 
     async def _write_status(
-        self,
-        raw: Object,
-        status: BackupStatus,
-        state: str,
-        reason: str,
-        message: str,
-        *,
-        lost: str | None = None,
+        self, raw: Object, status: BackupStatus, *news: str, need: tuple[str, str] | None = None
     ) -> None:
-        """Write the status if it has changed. The arguments are those of the condition Complete."""
+        """Write the status if it has changed.
+
+        `news` are the status, reason and message of Complete, which stays as it is without them.
+        `need` is the reason and message of a problem that needs the user's help.
+        """
         old, generation = (
             {str(c.type): c for c in status.conditions},
             raw["metadata"].get("generation", 0),
         )
+        was = old.get("Complete")
+        kept = (was.status, was.reason, was.message) if was else ("Unknown", "Waiting", "")
+        state, reason, message = news or kept
         complete = (state, str(reason), message[:4096])
         ready = ("True" if state == "True" else "False", *complete[1:])
-        if raw["spec"].get("suspend") and reason != "Unreadable":  # like a suspended CronJob
+        if need is not None:
+            ready = ("False", need[0], need[1][:4096])
+        elif raw["spec"].get("suspend"):  # like a suspended CronJob
             ready = ("True", "Suspended", "spec.suspend is true: no backup is taken")
-        elif lost is not None:
-            ready = ("False", "SecretMissing", lost)
-        needs_help = status.failures >= FAILURES_STALLED or ready[1] in _NEED_HELP
+        needs_help = status.failures >= FAILURES_STALLED or need is not None
         stalled = ("False", "NotStalled", "nothing needs your help")
         if ready[0] == "False" and needs_help:
             stalled = ("True", *ready[1:])
@@ -341,7 +343,7 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
             seconds=float(outcome["seconds"]),
             time=utc_now(),
         )
-    except (KeyError, ValueError, TypeError):
+    except (KeyError, ValueError, TypeError, OverflowError):
         return None
 
 

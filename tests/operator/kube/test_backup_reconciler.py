@@ -306,3 +306,31 @@ async def test_ready_and_stalled_follow_the_attempts_and_the_secrets() -> None:
         assert await verdict() == ("False", "SecretMissing", "True")
         server.put("secrets", build.certificate(subject(), "key", {"backup.key": b"x"}))
         assert await verdict() == ("True", "Taken", "False")
+
+
+@pytest.mark.parametrize("is_owned", [False, True])
+async def test_a_pod_that_poses_as_an_attempt_gets_no_secret_deleted(*, is_owned: bool) -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(suspend=True))
+        name = subject().admin_secret
+        metadata = {"name": name, "namespace": "shop", "labels": {"dwcp.dev/backup": "nightly"}}
+        owners = {"ownerReferences": [{"uid": "u1", "controller": is_owned}]}
+        server.put("pods", {"metadata": metadata | owners})
+        end(server, "Succeeded", json.dumps(TAKEN))
+        await loop(api).round()
+        assert name in server.names("secrets")
+        assert server.names("pods") == (set() if is_owned else {name})
+
+
+async def test_a_crash_is_shown_until_a_round_succeeds_and_the_last_result_stays() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        await loop(api).round()
+        end(server, "Succeeded", json.dumps(TAKEN))
+        await loop(api).round()
+        await loop(api).report_failure("a bug")
+        assert [c["status"] for c in status(server)["conditions"]] == ["True", "False", "True"]
+        await loop(api).round()
+        assert [c["status"] for c in status(server)["conditions"]] == ["True", "True", "False"]
