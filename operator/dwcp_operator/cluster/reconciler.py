@@ -160,6 +160,10 @@ class Reconciler:
             kind = "full" if full else "members"
             self._metrics.rounds.labels(kind).observe(time.monotonic() - began)
 
+    async def report_failure(self, problem: str) -> None:
+        """Show in the status that rounds fail."""
+        await self._platform.report_unusable(EventReason.ACTION_FAILED, problem)
+
     async def _report_unusable(self, reason: EventReason, error: Exception) -> float:
         """Report that the keys, the genesis or the resource are unusable. No action is taken."""
         self._settled = False

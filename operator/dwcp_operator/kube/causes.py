@@ -25,6 +25,8 @@ PROVISIONING_S_MAX: Final = 45
 SHORT_RUN_S: Final = 600
 """A kubelet, too, forgets earlier crashes of a container that has run for this long."""
 DETAIL_LENGTH_MAX: Final = 400
+PODS_MAX: Final = 64
+"""A pending Pod costs a request, and anybody can give Pods our labels."""
 
 _IMAGE: Final = frozenset(
     {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"}
@@ -42,7 +44,7 @@ async def read_causes(api: KubeApi, snapshot: Snapshot, *, gateways: bool) -> di
     if gateways:
         pods += await api.list(POD, subject.namespace, gateway.selector(subject))
     causes = {}
-    for pod in pods:
+    for pod in pods[:PODS_MAX]:
         name = pod["metadata"]["name"]
         if cause := await cause_of(api, pod, snapshot.find(CLAIM, subject.claim(name))):
             causes[name] = cause

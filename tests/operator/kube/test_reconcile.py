@@ -263,6 +263,19 @@ async def test_availability_is_unknown_while_the_resource_is_unreadable() -> Non
         assert (available["status"], available["reason"]) == ("Unknown", "ResourceUnreadable")
 
 
+async def test_a_crash_is_shown_with_one_event_until_a_round_succeeds() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        put_resource(server)
+        await rounds(reconciler(api, http), 2)
+        for _ in range(2):  # kopf restarts the daemon
+            await reconciler(api, http).report_failure("a bug")
+        stalled = condition(server, "Stalled")
+        assert (stalled["status"], stalled["message"]) == ("True", "a bug")
+        assert [o.get("note") for o in server.objects.values()].count("a bug") == 1
+        await rounds(reconciler(api, http), 1)
+        assert condition(server, "Stalled")["status"] == "False"
+
+
 def test_only_a_new_value_of_the_annotation_rotates_keys() -> None:
     first = rotation("a", None, 0)
     assert first is not None

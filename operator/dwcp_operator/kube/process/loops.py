@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -12,16 +13,24 @@ from typing import Final, NamedTuple, Protocol
 
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
+from dwcp_operator.kube.process.elector import LeaseLostError
 
 ROUNDS_MAX: Final = 8
 """The limit for concurrent rounds. It protects the API server after a restart."""
+ROUND_S_MAX: Final = 90.0
+"""A longer round is cancelled, before it fails the liveness probe of the whole operator."""
+WAKES_BURST: Final = 20
+WAKE_EVERY_S: Final = 1.0
+"""After a burst, events start a loop's rounds only this often. Otherwise a controller that undoes
+our repairs could take all of the operator's time."""
+REFUSALS_SHOWN: Final = 4
+"""The status shows the API server's refusal once this many rounds in a row have failed."""
 ERROR_S_MIN: Final = 0.5
 ERROR_S_MAX: Final = 10.0
 IDLE_S_MIN: Final = 1.0
 """A loop that waits this long for its next round counts as idle."""
 IDLE_ROUNDS_PER_S: Final = 40
-"""The limit for all idle loops together: with 200 clusters, each is checked every 5 s. Events and
-running changes are not limited."""
+"""The limit for all idle loops together: with 200 clusters, each is checked every 5 s."""
 
 _log = logging.getLogger(__name__)
 
@@ -45,6 +54,10 @@ class Loop(Protocol):
         """One round; seconds until the next, or None when the resource is gone."""
         ...
 
+    async def report_failure(self, problem: str) -> None:
+        """Show in the status that rounds fail."""
+        ...
+
     async def close(self) -> None:
         """End its background tasks and connections."""
         ...
@@ -56,6 +69,8 @@ class _Running:
 
     beat: float
     versions: int | None = None
+    wakes_at: float = -math.inf
+    """No event starts a round before this time."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -78,17 +93,13 @@ class Loops:
         The index only says when to read. It can lag behind our own writes, and a claim that seems
         to be missing would get its member replaced.
         """
-        current = frozenset(versions)
         running = self._running.get(name)
-        if running is not None and running.versions != hash(current):
-            running.versions = hash(current)
+        if running is not None and running.versions != (current := hash(frozenset(versions))):
+            running.versions = current
             running.woken.set()
 
     def age_s(self) -> float:
-        """Seconds since the slowest loop's last round ended. An API error ends a round too.
-
-        Crashes do not count: whoever may create one resource could restart the operator for all.
-        """
+        """Seconds since the slowest loop's last round ended. An API error ends a round too."""
         beats = [one.beat for one in self._running.values()]
         return self._clock() - min(beats) if beats else 0.0
 
@@ -102,8 +113,15 @@ class Loops:
         self._counts[name.kind].inc()
         try:
             await self._rounds(name, loop, running)
+        except LeaseLostError:
+            raise
         except Exception as error:
+            # Not a matter for the liveness probe: one odd object would stop every cluster's loop.
             self._metrics.errors.labels(type(error).__name__).inc()
+            with suppress(ApiError):
+                await loop.report_failure(
+                    f"the operator fails on this resource ({type(error).__name__}): see its log"
+                )
             raise
         finally:
             try:
@@ -116,7 +134,7 @@ class Loops:
     async def _rounds(self, name: Name, loop: Loop, running: _Running) -> None:
         errors = 0
         while True:
-            async with self._slots:
+            async with self._slots, asyncio.timeout(ROUND_S_MAX):
                 if running.woken.is_set():
                     running.woken.clear()
                     loop.touch()
@@ -127,6 +145,9 @@ class Loops:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._spread(delay_s)):
                     await running.woken.wait()
+                    await asyncio.sleep(max(0.0, running.wakes_at - self._clock()))
+                    earliest = self._clock() - WAKES_BURST * WAKE_EVERY_S
+                    running.wakes_at = max(running.wakes_at, earliest) + WAKE_EVERY_S
 
     def _spread(self, delay_s: float) -> float:
         """Space out idle rounds, so that their total cost does not grow with the clusters."""
@@ -144,5 +165,8 @@ class Loops:
             self._metrics.errors.labels(reason[:64]).inc()
             where = f"{name.namespace}/{name.name}"
             _log.warning("round-failed", extra={"cluster": where, "detail": str(error)})
+            if error.is_refusal and errors + 1 >= REFUSALS_SHOWN:
+                with suppress(ApiError):
+                    await loop.report_failure(str(error))
             loop.touch()
             return min(ERROR_S_MIN * 2 ** min(errors, 6), ERROR_S_MAX), errors + 1

@@ -27,7 +27,6 @@ from dwcp_operator.kube.process.loops import Loop, Loops, Name
 from dwcp_operator.kube.process.options import Options
 from dwcp_operator.kube.process.scope import RESOURCES, Scope, survey
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.status.event_reasons import EventReason
 from dwcp_runtime.http_server import HttpServer, runner_of
 
 LEASE_NAME: Final = "dwcp-operator"
@@ -36,8 +35,9 @@ EXIT_LEASE_LOST: Final = 75
 SCOPE_EVERY_S: Final = 5.0
 STANDBY_CHECK_S: Final = 60.0
 """How long a standby may keep the daemon of a deleted resource."""
+GONE_CHECK_S: Final = 5.0
 AGE_S_MAX: Final = 120.0
-"""Every request has a timeout, so a round that takes longer than this is stuck."""
+"""Rounds have a shorter timeout, so a loop that ends none for this long is stuck."""
 CONTACT_S_MAX: Final = 30.0
 
 _log = logging.getLogger(__name__)
@@ -108,33 +108,27 @@ class Operator:
         _log.info("stopped")
 
     async def reconcile(self, name: Name, is_deleted: Callable[[], bool]) -> None:
-        """Wait for the Lease, then run a resource's loop until the resource is gone."""
-        while not self._leads.is_set():
-            if is_deleted():
-                return
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._leads.wait(), STANDBY_CHECK_S)
-        try:
-            await self.loops.run(name, self._loop(name))
-        except LeaseLostError as error:
-            _exit_for(error)
-        except Exception as error:
-            if name.kind != BACKUP.kind:  # or its last status would stay, and may say Healthy
-                problem = f"the operator fails here: see the {type(error).__name__} in its log"
-                with suppress(ApiError):
-                    await self._platform(name).report_unusable(EventReason.ACTION_FAILED, problem)
-            raise
+        """Wait for the Lease, then run a resource's loop until kopf has seen its deletion."""
+        while not is_deleted():
+            if not self._leads.is_set():
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._leads.wait(), STANDBY_CHECK_S)
+                continue
+            try:
+                await self.loops.run(name, self._loop(name))
+            except LeaseLostError as error:
+                _exit_for(error)
+            # A 404 can come from a proxy, and kopf never restarts a daemon that has returned.
+            if not is_deleted():
+                await asyncio.sleep(GONE_CHECK_S)
 
     def _loop(self, name: Name) -> Loop:
-        if name.kind != BACKUP.kind:
-            return Reconciler(self._platform(name), self._http, self.metrics)
-        writer = Writer(self._api, self._elector.require)
-        return BackupReconciler(writer, self._settings, self.metrics, name.namespace, name.name)
-
-    def _platform(self, name: Name) -> KubePlatform:
         writer, where = Writer(self._api, self._elector.require), (name.namespace, name.name)
+        if name.kind == BACKUP.kind:
+            return BackupReconciler(writer, self._settings, self.metrics, *where)
         events = Events(self._api, self._options.identity)
-        return KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
+        platform = KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
+        return Reconciler(platform, self._http, self.metrics)
 
     async def _lead(self) -> None:
         while True:

@@ -8,8 +8,13 @@ import pytest
 
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import CLUSTER, ApiError
+from dwcp_operator.kube.process import loops as pace
+from dwcp_operator.kube.process import operator as process
 from dwcp_operator.kube.process.loops import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Loops, Name
-from dwcp_operator.kube.process.operator import AGE_S_MAX, Health
+from dwcp_operator.kube.process.operator import AGE_S_MAX, Health, Operator
+from dwcp_operator.kube.process.options import from_environment
+from dwcp_operator.kube.process.scope import Scope
+from support.kube.apiserver import serving
 from support.replica.wait import until
 
 DEMO = Name(CLUSTER.kind, "shop", "demo")
@@ -21,10 +26,14 @@ class Rounds:
     def __init__(self, *answers: float | Exception | None) -> None:
         self.asked = self.touched = self.closed = 0
         self.answers = list(answers)
+        self.problems: list[str] = []
         self.hangs: asyncio.Event | None = None
 
     def touch(self) -> None:
         self.touched += 1
+
+    async def report_failure(self, problem: str) -> None:
+        self.problems.append(problem)
 
     async def close(self) -> None:
         self.closed += 1
@@ -93,15 +102,58 @@ async def test_health_fails_while_a_round_does_not_end() -> None:
         await until(lambda: is_alive(loops), what="the round's end")
 
 
-async def test_a_loop_that_keeps_crashing_does_not_restart_the_operator() -> None:
+async def test_a_loop_that_keeps_crashing_says_so_and_does_not_stop_the_operator() -> None:
     now = [1000.0]
     loops = Loops(OperatorMetrics(), lambda: now[0])
     for _ in range(3):
-        assert is_alive(loops)
+        rounds = Rounds(KeyError("a bug"))
         with pytest.raises(KeyError):
-            await loops.run(DEMO, Rounds(KeyError("a bug")))
+            await loops.run(DEMO, rounds)
+        assert rounds.problems == ["the operator fails on this resource (KeyError): see its log"]
         now[0] += AGE_S_MAX / 2
-    assert is_alive(loops)
+        assert is_alive(loops)
+
+
+async def test_a_round_that_takes_too_long_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert pace.ROUND_S_MAX < AGE_S_MAX
+    monkeypatch.setattr(pace, "ROUND_S_MAX", 0.01)
+    rounds = Rounds()
+    rounds.hangs = asyncio.Event()
+    with pytest.raises(TimeoutError):
+        await Loops(OperatorMetrics()).run(DEMO, rounds)
+    assert len(rounds.problems) == 1
+
+
+@pytest.mark.parametrize(("status", "shown"), [(403, ["GET: no"]), (503, [])])
+async def test_a_lasting_refusal_is_shown_but_an_outage_is_not(
+    status: int, shown: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pace, "ERROR_S_MIN", 0)
+    rounds = Rounds(*[ApiError("GET", status, "No", "no")] * pace.REFUSALS_SHOWN, None)
+    await Loops(OperatorMetrics()).run(DEMO, rounds)
+    assert rounds.problems == shown
+
+
+async def test_endless_events_start_a_limited_number_of_rounds() -> None:
+    loops, rounds = Loops(OperatorMetrics(), lambda: 0.0), Rounds()
+    async with running(loops, rounds, DEMO):
+        for version in range(50 * pace.WAKES_BURST):
+            loops.notice(DEMO, [str(version)])
+            await asyncio.sleep(0)
+        assert pace.WAKES_BURST <= rounds.touched <= pace.WAKES_BURST + 2
+
+
+async def test_a_loop_starts_again_after_a_404_until_kopf_has_seen_the_deletion(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process, "GONE_CHECK_S", 0)
+    async with serving() as (_, api):
+        operator = Operator(from_environment(), api, Scope())
+        operator._leads.set()
+        three = b'dwcp_operator_reconcile_seconds_count{kind="full"} 3.0'
+        await operator.reconcile(DEMO, lambda: three in operator.metrics.render())
+        await operator._http.close()
+        assert three in operator.metrics.render()
 
 
 @pytest.mark.slow
