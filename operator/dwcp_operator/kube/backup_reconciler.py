@@ -202,13 +202,15 @@ class BackupReconciler:
         published = await self._writer.api.get(SECRET, self._namespace, client)
         if published is None or genesis is None:
             return f"DWCPCluster {wanted.spec.cluster} has not begun yet"
-        if admin is None:
+        asks_members = wanted.spec.from_volume is None  # only they want a valid permit
+        if admin is None and asks_members:
             return f"the Secret {subject.admin_secret} with the admin's key is missing: restore it"
         stamp = int(time.time())
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
             await self._admit(subject, wanted)
-            permit = _permit(admin_of(admin).key, bytes.fromhex(genesis))
+            key = admin_of(admin).key if admin and asks_members else Ed25519Signer.generate()
+            permit = _permit(key, bytes.fromhex(genesis))
             secret = await self._writer.create(build.permit(attempt, permit))
             try:
                 pod = build.backup_pod(attempt, subject, self._settings.pod)

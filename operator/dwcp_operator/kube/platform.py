@@ -661,7 +661,7 @@ def _storage_size(snapshot: Snapshot) -> str | None:
 def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
     """The objects that are never applied again, each with the metadata that it must keep."""
     subject = snapshot.subject
-    wanted = [(CONFIG_MAP, subject.metadata(subject.genesis_map))]
+    wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
     wanted += [(POD, backup.restore_metadata(subject))]
     for member in subject.everyone:
         wanted += [(POD, subject.metadata(member, member))]

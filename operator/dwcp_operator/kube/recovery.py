@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
 from dwcp_operator.kube.causes import cause_of
@@ -80,8 +81,17 @@ async def choose_source(
         return None
     readings = [one for claim, pod in pods.items() if (one := _reading(claim, pod)) is not None]
     best = newest(readings, None if records is None else records[0].hash().hex())
+    # Large volumes are the likeliest to fail. Without a quorum, all that are left may be outdated.
+    usable = sum(best is not None and one.genesis_hash == best.genesis_hash for one in readings)
+    needed = len(pods) if records is None else quorum(len(last), records[-1].trust)
+    failed = {claim: pod for claim, pod in pods.items() if _reading(claim, pod) is None}
+    if failed and usable < needed:
+        raise ActionError(_failure(subject.namespace, failed))
     if best is None:
-        raise ActionError(_failure(old.cluster_id, subject.name, pods))
+        raise ActionError(
+            f"no volume proves the data of the cluster {old.cluster_id}: restore its volumes. To "
+            "start without them, delete this resource and create it again"
+        )
     loss = (
         f"recovered from the volume {best.claim}, which proves entries up to {best.index}; any "
         "later writes, and edits of documents that this volume lacks, are lost"
@@ -111,8 +121,7 @@ def _check_started(namespace: str, claim: str, pod: Object) -> None:
     if is_pending and time.time() - created.timestamp() > PENDING_S_MAX:
         raise ActionError(
             f"the Pod {pod['metadata']['name']} has not started, so the volume {claim} is not "
-            f"read yet. To recover without it: `kubectl label pvc {claim} -n {namespace} "
-            "dwcp.dev/cluster-`"
+            f"read yet. To recover without it: {_leave_out(namespace, claim)}"
         )
 
 
@@ -130,12 +139,17 @@ def _reading(claim: str, pod: Object) -> Reading | None:
         return None
 
 
-def _failure(cluster_id: str, name: str, pods: Mapping[str, Object]) -> str:
-    if not pods:
-        return f"no volume of the cluster {cluster_id} is left to recover from: restore them"
-    claim, pod = next(iter(pods.items()))
+def _failure(namespace: str, failed: Mapping[str, Object]) -> str:
+    claims, first = " ".join(failed), next(iter(failed.values()))
+    names = " ".join(pod["metadata"]["name"] for pod in failed.values())
+    why = termination_message(first, backup.CONTAINER) or first["status"].get("message")
+    why = why or container_exit(first, backup.CONTAINER).get("reason", "no reason was given")
     return (
-        f"no volume proves the data of the cluster {cluster_id}. {claim}: "
-        f"{termination_message(pod, backup.CONTAINER)}. To read them again: `kubectl delete pod "
-        f"-n {pod['metadata']['namespace']} -l {backup.READER_LABEL}={name}`"
+        f"volumes that may have the newest data cannot be read: {claims} ({why}). To try again: "
+        f"`kubectl delete pod {names} -n {namespace}`. To recover without them: "
+        f"{_leave_out(namespace, claims)}"
     )
+
+
+def _leave_out(namespace: str, claims: str) -> str:
+    return f"`kubectl label pvc {claims} -n {namespace} dwcp.dev/cluster-`"

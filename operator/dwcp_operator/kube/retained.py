@@ -7,10 +7,10 @@ crash can change it.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -18,7 +18,7 @@ from dwcp.wire.epoch_chain import read_records
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, OlderFormatError, decode_genesis
 from dwcp_operator.errors import UndecidedError
-from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, SECRET, KubeApi
+from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, POD, SECRET, KubeApi
 from dwcp_operator.kube.objects import genesis, secrets
 from dwcp_operator.kube.objects.backup import RESTORE_LABEL
 from dwcp_operator.kube.objects.names import (
@@ -30,11 +30,14 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
 )
-from dwcp_operator.kube.objects.storage import is_original, is_unused
+from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_unused
 from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
+
+RESTORING_CONTAINER: Final = "restore-wait"
+"""Velero fills a Pod's volumes while this init container runs."""
 
 
 def label(resource: Mapping[str, Any], name: str) -> str | None:
@@ -65,12 +68,21 @@ async def identify(
     Raises ApiError, and UndecidedError if the user has to decide.
     """
     own, status = replace(subject, adopted_id=None), raw.get("status") or {}
-    for one in objects:
-        cluster_id = label(one, CLUSTER_ID_LABEL)
-        if cluster_id and (controller_of(one) == own.uid or cluster_id == own.cluster_id):
-            return bound(subject, cluster_id, label(one, RECOVERED_LABEL))
+    settled = Counter(
+        (cluster_id, label(one, RECOVERED_LABEL))
+        for one in objects
+        if (cluster_id := label(one, CLUSTER_ID_LABEL))
+        and (controller_of(one) == own.uid or cluster_id == own.cluster_id)
+    )
+    if settled:  # if somebody has changed labels, the status or the majority is right
+        best = max(settled, key=lambda ids: (ids[0] == status.get("clusterId"), settled[ids]))
+        return bound(subject, *best)
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
+    # Secrets are not listed, but this one has a known name, and may be restored before the claims.
+    secret = await api.get(SECRET, own.namespace, own.client_secret(own.cluster.spec.clients[0]))
+    if secret is not None and label(secret, CLUSTER_LABEL) == own.name:
+        objects = [*objects, secret]
     # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
     groups: dict[str, list[Object]] = defaultdict(list)
     for one in filter(is_left, objects):
@@ -174,11 +186,21 @@ def _difference(old: Subject, record: EpochRecord) -> str:
     return ""
 
 
-def concerns(raw: Object, subject: Subject, claims: Sequence[Object]) -> Iterator[Concern]:
-    """Warnings about copied claims that arrived after this resource had settled on a cluster."""
+def concerns(
+    raw: Object, subject: Subject, claims: Sequence[Object], leftovers: Sequence[Object]
+) -> Iterator[Concern]:
+    """Warnings about copies that arrive after this resource has settled on a cluster."""
+    if pods := " ".join(one["metadata"]["name"] for one in leftovers if is_being_restored(one)):
+        message = (
+            "Velero has not restored the files of all volumes yet. If its restore has failed: "
+            f"`kubectl delete pod {pods} -n {subject.namespace}`"
+        )
+        yield Concern(EventReason.RETAINED_VOLUMES, "Waiting for Velero", message)
     resource, created = _new_resource(raw, subject), raw["metadata"].get("creationTimestamp", "")
     copies = [claim for claim in claims if not is_original(subject, claim)]
     again = "delete this resource and create it again: its status then says how"
+    if subject.cluster.spec.storage.reclaim == "Delete":
+        again = f"set spec.storage.reclaim to Retain to keep the present volumes, {again}"
     if members := sorted(member_claims(subject, copies).keys() & {*subject.members}):
         message = (
             f"the volumes of {', '.join(members)} are copies and count as lost, because they may "
@@ -204,17 +226,42 @@ def concerns(raw: Object, subject: Subject, claims: Sequence[Object]) -> Iterato
 # --- objects without an owner --------------------------------------------------------------------
 
 
+def _mounted(pod: Object) -> set[str]:
+    claims = (one.get("persistentVolumeClaim") for one in pod["spec"].get("volumes", ()))
+    return {claim["claimName"] for claim in claims if claim}
+
+
+def refilled_by(resource: Object) -> set[str]:
+    """The claims into which Velero writes, or has written, a backup's files through this Pod.
+
+    It does that even if they are the originals, which then keep their UIDs and lose their votes.
+    """
+    if resource["kind"] != POD.kind or not (label(resource, RESTORED_LABEL) and is_left(resource)):
+        return set()
+    names = {one["name"] for one in resource["spec"].get("initContainers", ())}
+    return _mounted(resource) if RESTORING_CONTAINER in names else set()
+
+
+def is_being_restored(resource: Object) -> bool:
+    """True for a Pod whose deletion would abort the restore of its volume's files."""
+    is_pending = resource.get("status", {}).get("phase", "Pending") == "Pending"
+    return is_pending and bool(refilled_by(resource))
+
+
+def mark_refilled(objects: Sequence[Object]) -> None:
+    """Make the refilled claims among these objects count as copies. takeover.py stores that."""
+    names = {name for one in objects for name in refilled_by(one)}
+    for one in objects:
+        is_refilled = one["kind"] == CLAIM.kind and one["metadata"]["name"] in names
+        if is_refilled and (patch := copy_patch(one)) is not None:
+            one["metadata"]["annotations"] |= patch["metadata"]["annotations"]
+
+
 def runs_on_a_copy(subject: Subject, pod: Object, objects: Sequence[Object]) -> bool:
     """True for a member's Pod that a backup tool has created, or whose claim is a copy."""
-    volumes = pod["spec"].get("volumes", ())
-    mounted = {
-        one["persistentVolumeClaim"]["claimName"]
-        for one in volumes
-        if "persistentVolumeClaim" in one
-    }
     claims = (one for one in objects if one["kind"] == CLAIM.kind)
     originals = {claim["metadata"]["name"] for claim in claims if is_original(subject, claim)}
-    return label(pod, RESTORED_LABEL) is not None or not mounted & originals
+    return label(pod, RESTORED_LABEL) is not None or not _mounted(pod) & originals
 
 
 def is_leftover(subject: Subject, resource: Object) -> bool:

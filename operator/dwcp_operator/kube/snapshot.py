@@ -38,7 +38,7 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
 )
-from dwcp_operator.kube.objects.storage import is_original
+from dwcp_operator.kube.objects.storage import is_original, is_stamped
 from dwcp_operator.plan.observation import Cause
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
@@ -159,6 +159,7 @@ async def read(
     subject = subject_of(raw)
     lists = asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
     objects = [item for items in await lists for item in items]
+    retained.mark_refilled(objects)
     earlier = list(before.objects.values()) if before else []
     if before and subject.uid in map(retained.controller_of, earlier):
         subject = retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
@@ -180,7 +181,7 @@ async def read(
     claims = [o for o in objects if o["kind"] == CLAIM.kind and retained.is_left(o)]
     old = replace(subject, adopted_id=subject.recovered_from)
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
-    concerns = tuple(retained.concerns(raw, subject, claims))
+    concerns = tuple(retained.concerns(raw, subject, claims, leftovers))
     for one in ours.values():  # no longer needed, and they take much of an object's memory
         one["metadata"].pop("managedFields", None)
     return Snapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
@@ -282,6 +283,9 @@ def is_ours(
         return controller == subject.uid
     if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
         return False
+    is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
+    if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
+        return True  # the name has the id, so lost labels must not cost the member its volume
     # A deleted cluster may have had the same name. Only the id tells its objects from ours.
     name, cluster_id = (retained.label(resource, one) for one in (CLUSTER_LABEL, CLUSTER_ID_LABEL))
     is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id

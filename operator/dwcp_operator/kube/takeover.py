@@ -12,19 +12,24 @@ from dwcp_operator.kube.objects.names import (
     CLUSTER_ID_LABEL,
     MEMBER_LABEL,
     RECOVERED_LABEL,
+    RESTORED_LABEL,
     Object,
     Subject,
 )
-from dwcp_operator.kube.objects.storage import stamp_patch
-from dwcp_operator.kube.retained import is_left, label, runs_on_a_copy
+from dwcp_operator.kube.objects.storage import copy_patch, stamp_patch
+from dwcp_operator.kube.retained import (
+    is_being_restored,
+    is_left,
+    label,
+    refilled_by,
+    runs_on_a_copy,
+)
 from dwcp_operator.kube.snapshot import Snapshot, subject_of
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.readiness import Readiness
 
-RESTORING_CONTAINER: Final = "restore-wait"
-"""Velero fills a Pod's volumes while this init container runs."""
 SUMMARY: Final = "Waiting for a decision"
 _WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
 
@@ -40,12 +45,28 @@ def actions(writer: Writer, events: Events, snapshot: Snapshot) -> Actions:
     if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
         note = f"the cluster {subject.cluster_id} continues on its retained volumes"
         yield "event", events.post(subject, EventReason.VOLUMES_ADOPTED, note)
+    is_restoring = any(map(is_being_restored, snapshot.leftovers))
     for one in snapshot.leftovers:
         kind, name = one["kind"], one["metadata"]["name"]
         if (kind, name) in snapshot.objects or kind not in _WITH_KEYS:
             yield f"takeover of {kind} {name}", writer.merge(one, _owner_patch(subject, one))
-        elif not _is_being_restored(one):
-            yield f"removal of {kind} {name}", writer.delete(one)
+        elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods need them to start
+            yield f"removal of {kind} {name}", _remove(writer, one)
+    # With the policy `update`, Velero also labels Pods that exist. Their members would not restart.
+    for (kind, name), one in snapshot.objects.items():
+        if kind == POD.kind and label(one, RESTORED_LABEL) is not None:
+            patch = {"metadata": {"uid": one["metadata"]["uid"], "labels": {RESTORED_LABEL: None}}}
+            yield f"labels of {name}", writer.merge(one, patch)
+
+
+async def _remove(writer: Writer, leftover: Object) -> None:
+    """Mark the claims first, because only the Pod shows that Velero has overwritten them."""
+    for name in refilled_by(leftover):
+        claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
+        if claim is not None and (patch := copy_patch(claim)) is not None:
+            await writer.merge(claim, patch)
+    if not is_being_restored(leftover):
+        await writer.delete(leftover)
 
 
 def stamps(writer: Writer, snapshot: Snapshot) -> Actions:
@@ -85,8 +106,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     pods = [pod for pod in pods if is_left(pod) and label(pod, MEMBER_LABEL)]
     claims = await writer.api.list(CLAIM, namespace, subject.selector) if pods else []
     for pod in pods:
-        if runs_on_a_copy(subject, pod, claims) and not _is_being_restored(pod):
-            await writer.delete(pod)
+        if runs_on_a_copy(subject, pod, claims):
+            await _remove(writer, pod)
 
 
 def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
@@ -110,13 +131,6 @@ def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
         conditions=conditions,
     )
     return Readiness().added(None, status, now=since, monotonic_s=0, deadline_s=0)
-
-
-def _is_being_restored(resource: Object) -> bool:
-    """True for a Pod whose deletion would abort the restore of its volume's files."""
-    containers = resource.get("spec", {}).get("initContainers", ())
-    is_pending = resource.get("status", {}).get("phase", "Pending") == "Pending"
-    return is_pending and any(one["name"] == RESTORING_CONTAINER for one in containers)
 
 
 def _owner_patch(subject: Subject, resource: Object) -> Object:

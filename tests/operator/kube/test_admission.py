@@ -157,7 +157,8 @@ async def test_claims_follow_the_labels_of_the_spec_and_keep_those_of_others() -
         raw["spec"]["storage"] = {"labels": {"team": "z"}}
         await rounds(loop, 1)
         metadata = server.objects[place]["metadata"]
-        assert metadata["labels"] == {**subject().labels("demo-0"), "team": "z", "backup": "daily"}
+        ours = subject().kept_metadata("", "demo-0")["labels"]
+        assert metadata["labels"] == {**ours, "team": "z", "backup": "daily"}
         assert "note" not in metadata["annotations"]
 
 

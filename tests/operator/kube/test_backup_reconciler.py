@@ -232,6 +232,7 @@ async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:
 async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only() -> None:
     async with serving() as (server, api):
         begun(server)
+        del server.objects["secrets", "shop", subject().admin_secret]  # no member is asked
         source = {"member": "demo-2", "until": 0}
         server.put("dwcpbackups", backup(fromVolume=source, incremental=5))
         claim = storage.claim(subject(), "demo-2", "ReadWriteOnce")

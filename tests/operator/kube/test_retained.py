@@ -216,6 +216,16 @@ async def test_volumes_that_are_being_deleted_or_were_never_used_do_not_count(
 
 
 @pytest.mark.slow
+async def test_a_resource_that_is_restored_after_its_secrets_waits(shop: Namespace) -> None:
+    await shop.begin()
+    shop.delete(orphan=True)
+    shop.server.objects = {k: one for k, one in shop.server.objects.items() if k[0] == "secrets"}
+    shop.create()
+    await shop.run(1)
+    shop.assert_waiting("0 original, 0 copied")
+
+
+@pytest.mark.slow
 async def test_copies_are_adopted_only_if_the_user_vouches_for_them(shop: Namespace) -> None:
     await shop.begin()
     status = status_of(shop.server)
@@ -241,13 +251,14 @@ async def test_copies_are_adopted_only_if_the_user_vouches_for_them(shop: Namesp
 
 @pytest.mark.slow
 async def test_copies_that_arrive_late_are_reported_and_never_started(shop: Namespace) -> None:
-    await shop.begin()
+    await shop.begin(storage={"reclaim": "Delete"})
     copy = velero.restored(shop.get(CLAIMS, f"demo-2-{TAG}"), "shop")
     shop.server.put(CLAIMS, copy)
     del shop.server.objects["pods", "shop", "demo-2"]
     await shop.run()
     assert "demo-2" not in shop.server.names("pods")
-    assert "the volumes of demo-2 are copies" in condition(shop.server, "Degraded")["message"]
+    message = condition(shop.server, "Degraded")["message"]
+    assert re.search("the volumes of demo-2 are copies.*reclaim to Retain.*delete this", message)
 
     shop.server.objects.clear()
     shop.create()
@@ -270,17 +281,89 @@ async def test_a_cluster_of_an_earlier_operator_keeps_its_volumes(shop: Namespac
     shop.assert_adopted()
 
 
-def finish_readers(shop: Namespace, genesis_hash: str) -> None:
-    for member, index in zip(LAST, (7, 9, 8, 99), strict=True):
-        row = {"index": index, "documents": 0, "genesis": genesis_hash if index < 99 else "f" * 64}
-        state = {"terminated": {"exitCode": 0, "message": json.dumps(row)}}
+@pytest.mark.slow
+@pytest.mark.parametrize("is_deleted", [True, False])
+async def test_an_original_that_velero_fills_with_files_becomes_a_copy(
+    shop: Namespace, *, is_deleted: bool
+) -> None:
+    await shop.begin()
+    pods = [velero.restored(shop.get("pods", member), "shop") for member in LAST]
+    if is_deleted:
+        shop.delete()
+        shop.create()
+    for pod in pods:
+        pod["spec"]["initContainers"] = [{"name": "restore-wait"}]
+        shop.server.put("pods", pod)
+    await shop.run(1)
+    assert shop.server.names("pods") >= {*LAST}, "Velero still fills their volumes"
+    for pod in pods:
+        pod["status"] = {"phase": "Running"}
+    await shop.run(3)
+    assert not shop.server.names("pods") & {*LAST}
+    why = "0 original, 4 copied" if is_deleted else "are copies"
+    assert why in condition(shop.server, "Degraded")["message"]
+
+
+@pytest.mark.slow
+async def test_labels_that_others_change_are_repaired_by_the_next_operator(shop: Namespace) -> None:
+    await shop.begin()
+    pod, claim = ("pods", "demo-0"), (CLAIMS, f"demo-2-{TAG}")
+    before = [deepcopy(shop.get(*place)["metadata"]["labels"]) for place in (pod, claim)]
+    assert "app.kubernetes.io/instance" not in before[1], "Argo CD would prune the claim"
+    shop.get(*pod)["metadata"]["labels"] |= {
+        "dwcp.dev/cluster-id": "f" * 32,
+        "velero.io/restore-name": "with-policy-update",
+    }
+    shop.get(*claim)["metadata"]["labels"] = {}
+    await shop.run()
+    assert status_of(shop.server)["clusterId"] == OLD
+    assert [shop.get(*place)["metadata"]["labels"] for place in (pod, claim)] == before
+
+
+@pytest.mark.slow
+async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
+    shop: Namespace,
+) -> None:
+    await shop.begin()
+    genesis_hash = status_of(shop.server)["genesisHash"]
+    shop.restore()
+    shop.get("pods", "demo-0")["spec"]["initContainers"] = [{"name": "restore-wait"}]
+    shop.create()
+    await shop.run(1)
+    shop.answer("To recover")
+    await shop.run(3)
+    assert "demo-client" in shop.server.names("secrets"), "Velero's Pods need their Secrets"
+    assert "kubectl delete pod demo-0" in condition(shop.server, "Degraded")["message"]
+    del shop.server.objects["pods", "shop", "demo-0"]
+    await shop.run(2)
+    finish_readers(shop, genesis_hash, (1, None, None, 2))
+    await shop.run(5)
+    assert "demo-restore" not in shop.server.names("pods")
+    message = condition(shop.server, "Degraded")["message"]
+    assert "OOMKilled" in message
+    (claims,) = re.findall("`kubectl label pvc (.*) -n shop dwcp.dev/cluster-`", message)
+    for name in claims.split():
+        del shop.get(CLAIMS, name)["metadata"]["labels"]["dwcp.dev/cluster"]
+    await shop.run(1)
+    assert f"demo-4-{TAG}" in json.dumps(shop.get("pods", "demo-restore")["spec"])
+
+
+def finish_readers(shop: Namespace, genesis_hash: str, indexes: tuple[int | None, ...]) -> None:
+    """None stands for a reader that runs out of memory, and 99 for a volume of another cluster."""
+    for member, index in zip(LAST, indexes, strict=True):
+        row = {"index": index, "documents": 0, "genesis": genesis_hash if index != 99 else "f" * 64}
+        killed = {"exitCode": 137, "reason": "OOMKilled"}
+        state = {"terminated": {"exitCode": 0, "message": json.dumps(row)} if index else killed}
         ended = {"name": "backup", "state": state}
         reader = shop.get("pods", f"{member}-{TAG}-aaaaaaaa-read")
         reader["status"] = {"phase": "Succeeded", "containerStatuses": [ended]}
 
 
 @pytest.mark.slow
-async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: Namespace) -> None:
+@pytest.mark.parametrize("liars", [99, None])
+async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(
+    shop: Namespace, liars: int | None
+) -> None:
     await shop.begin()
     genesis_hash = status_of(shop.server)["genesisHash"]
     shop.restore()
@@ -298,7 +381,7 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     assert "demo-restore" not in shop.server.names("pods"), "the volumes are still being read"
     assert f"demo-1-{TAG}" not in shop.mounted(), "a former member"
     assert "--restore" in shop.get("pods", "demo-0")["spec"]["containers"][0]["args"]
-    finish_readers(shop, genesis_hash)
+    finish_readers(shop, genesis_hash, (7, 9, 8, liars))
     await shop.run(1)
     server = shop.get("pods", "demo-restore")["spec"]
     assert {"claimName": f"demo-2-{TAG}"} in [

@@ -238,7 +238,8 @@ class Subject:
 
     def metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that is deleted with the resource."""
-        return {**self.kept_metadata(name, member), "ownerReferences": [self.owner()]}
+        owned = {"labels": self.labels(member), "ownerReferences": [self.owner()]}
+        return self.kept_metadata(name, member) | owned
 
     def service_metadata(self, name: str) -> Object:
         """Metadata of a Service, with the labels and annotations of spec.service."""
@@ -247,10 +248,13 @@ class Subject:
 
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that stays when the resource is deleted."""
-        return {"name": name, "namespace": self.namespace, "labels": self.labels(member)}
+        labels = self.labels(member)
+        # Argo CD can prune objects without an owner if this label is an application's name.
+        del labels["app.kubernetes.io/instance"]
+        return {"name": name, "namespace": self.namespace, "labels": labels}
 
     def reclaimed_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that is kept or deleted according to spec.storage.reclaim."""
-        if self.cluster.spec.storage.reclaim == "Delete":
-            return self.metadata(name, member)
-        return self.kept_metadata(name, member)
+        is_owned = self.cluster.spec.storage.reclaim == "Delete"
+        owned = {"ownerReferences": [self.owner()]} if is_owned else {}
+        return self.kept_metadata(name, member) | owned

@@ -75,11 +75,24 @@ def is_unused(existing: Mapping[str, Any]) -> bool:
     return _stamp(existing).replace("-", "") == cluster_id
 
 
+def is_stamped(existing: Mapping[str, Any]) -> bool:
+    """True for a claim that has its own UID in its annotation."""
+    return bool(_stamp(existing) == existing["metadata"]["uid"])
+
+
 def stamp_patch(existing: Mapping[str, Any]) -> Object | None:
     """The merge patch that writes an original claim's UID into its annotation, or None."""
+    return None if is_stamped(existing) else _stamping(existing, existing["metadata"]["uid"])
+
+
+def copy_patch(existing: Mapping[str, Any]) -> Object | None:
+    """The merge patch that makes a stamped claim count as a copy, or None."""
+    return _stamping(existing, "overwritten") if is_stamped(existing) else None
+
+
+def _stamping(existing: Mapping[str, Any], stamp: str) -> Object:
     uid = existing["metadata"]["uid"]
-    patch = {"metadata": {"uid": uid, "annotations": {ORIGINAL_ANNOTATION: uid}}}
-    return None if _stamp(existing) == uid else patch
+    return {"metadata": {"uid": uid, "annotations": {ORIGINAL_ANNOTATION: stamp}}}
 
 
 def _stamp(existing: Mapping[str, Any]) -> str:
