@@ -220,3 +220,4 @@ def test_certificates_of_the_users_authority(admin: User, make: Make, cluster: C
     cluster.sandbox.kubectl("create", "secret", "generic", "own-tls", cluster.where, *literals)
     make("own", trust="Crash", replicas=1, tls={"secretName": "own-tls"}).wait_available(90)
     assert admin.run("put own k v") == "OK\n"
+    cluster.sandbox.kubectl("delete", "dwcpcluster", "own", cluster.where)
