@@ -50,3 +50,4 @@ def test_a_lost_quorum_is_recovered_and_the_genesis_records_the_accepted_loss(
         None,
         f"Available {seconds:.0f} s after the loss; the genesis says what may be lost",
     )
+    sandbox.kubectl("delete", "dwcpcluster", "source", source.where)
