@@ -2,33 +2,37 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import psutil
 
+from support.sandbox.cluster import Sandbox
+
 
 def _find(*words: str) -> list[psutil.Process]:
-    """Container processes whose command line contains these consecutive words.
+    """Processes in the sandbox's Pods whose command line contains these consecutive words.
 
-    A local cluster with the same names may be running next to the sandbox.
+    A local cluster or another sandbox with the same names may be running next to this one.
     """
-    processes = []
+    processes, ours = [], f"/{Sandbox().layout.name}/"
     for process in psutil.process_iter():
         try:
             line = process.cmdline()
-            contained = _files_of(process.pid) != _files_of(os.getpid())
+            cgroups = _cgroups(process)
         except (psutil.Error, OSError):
             continue
         spans = (line[i : i + len(words)] for i in range(len(line)))
-        if contained and any(tuple(span) == words for span in spans):
+        if (
+            ours in cgroups
+            and "/kubepods/" in cgroups
+            and any(tuple(span) == words for span in spans)
+        ):
             processes.append(process)
     return processes
 
 
-def _files_of(pid: int) -> str:
-    """The process's mount namespace. Each container has its own."""
-    return str(Path(f"/proc/{pid}/ns/mnt").readlink())
+def _cgroups(process: psutil.Process) -> str:
+    return Path(f"/proc/{process.pid}/cgroup").read_text()
 
 
 def replica(namespace: str, name: str) -> psutil.Process:
@@ -45,7 +49,7 @@ def operators() -> list[psutil.Process]:
 
 def in_pod(uid: str, *words: str) -> psutil.Process:
     """The process with these words in the Pod with this UID, which appears in its cgroup name."""
-    (only,) = (p for p in _find(*words) if uid in Path(f"/proc/{p.pid}/cgroup").read_text())
+    (only,) = (p for p in _find(*words) if uid in _cgroups(p))
     return only
 
 
