@@ -206,7 +206,8 @@ def test_unrelated_pods_cost_the_operator_no_memory(sandbox: Sandbox) -> None:
             "annotations": {"dwcp.dev/paused": "true"},
         }
         sandbox.apply({**resource, "metadata": metadata, "spec": {}})
-        sandbox.wait_until(lambda: "" if Cluster(sandbox, "crowd", "idle").status() else "status")
+        idle = Cluster(sandbox, "crowd", "idle")
+        sandbox.wait_until(lambda: "" if "conditions" in idle.status() else "a status")
         print(f"{before:.0f} MiB, then {watched:.0f}, after a restart {memory_mib():.0f}")
         assert max(watched, memory_mib()) - before < 10
     finally:
