@@ -12,7 +12,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "down": ["--data ./staging"],
     "restart": ["--timeout 300"],
     "scale": ["--replicas 7"],
-    "status": ["--watch", "--cluster quickstart -n prod -o yaml"],
+    "status": ["--watch", "--data ./staging -o yaml"],
     "top": ["--data ./staging"],
     "put": ["greeting hello", "workers/a busy --lease 694d7a1c"],
     "get": ["greeting", "config/ --prefix -o json  # keys and values in base64"],

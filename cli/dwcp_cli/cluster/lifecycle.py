@@ -1,4 +1,4 @@
-"""`dwcp up`, `dwcp down`, `dwcp status`: a cluster on this machine, or one on Kubernetes."""
+"""`dwcp up`, `dwcp down`, `dwcp status`: a cluster on this machine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
-from dwcp_cli.common.options import KUBERNETES_OPTIONS, data_option
+from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
@@ -360,19 +360,9 @@ def _open_layout(data_dir: Path) -> Layout:
 
 @click.command()
 @_data_option
-@KUBERNETES_OPTIONS
 @OUTPUT
 @WATCH
-@click.pass_context
-def status(
-    context: click.Context,
-    data_dir: Path,
-    cluster: str | None,
-    namespace: str,
-    output: str,
-    *,
-    watch: bool,
-) -> None:
+def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """Show the cluster and every member.
 
     View, primary and mode are shown if f+1 members' signed reports agree on them. The supervisor
@@ -380,17 +370,11 @@ def status(
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
     """
-    from dwcp_operator.diagnostics.status import kubernetes_status, local_status
-
-    data_given = context.get_parameter_source("data_dir") is click.core.ParameterSource.COMMANDLINE
-    if cluster is not None and data_given:
-        raise click.UsageError("--cluster is for Kubernetes and --data for this machine: give one")
+    from dwcp_operator.diagnostics.status import local_status
 
     def read() -> dict[str, Any]:
         with exit_on_admin_errors():
-            return (
-                local_status(data_dir) if cluster is None else kubernetes_status(cluster, namespace)
-            )
+            return local_status(data_dir)
 
     show_status(read, output, watch=watch)
 

@@ -51,10 +51,6 @@ def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
     return add
 
 
-KUBERNETES_OPTIONS: Final = stacked(
-    click.option("--cluster", metavar="NAME", help="A cluster on Kubernetes, instead of --data."),
-    click.option("-n", "--namespace", default="default", show_default=True, help="Its namespace."),
-)
 TLS_OPTIONS: Final = stacked(
     click.option(
         "--tls-certificate", type=EXISTING_FILE, help="Serve TLS with this certificate, PEM."

@@ -11,7 +11,7 @@ import click
 from dwcp_cli import DWCP
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import uninterrupted
-from dwcp_cli.common.options import KUBERNETES_OPTIONS, data_option
+from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import RESULT, show
 from dwcp_cli.common.progress import progress
 
@@ -25,27 +25,23 @@ TARGET: Final = click.option(
 
 @click.command()
 @data_option()
-@KUBERNETES_OPTIONS
 @TARGET
 @RESULT
-def report(data_dir: Path, cluster: str | None, namespace: str, target: Path | None) -> None:
+def report(data_dir: Path, target: Path | None) -> None:
     """Collect status, events, logs and versions in one archive for a bug report.
 
     Secrets are removed. The archive lists its contents in README.txt.
     """
-    from dwcp_operator.diagnostics.report import kubernetes_files, local_files, output_of
+    from dwcp_operator.diagnostics.report import local_files, output_of
 
-    if not cluster and not (data_dir / "cluster.json").exists():
+    if not (data_dir / "cluster.json").exists():
         raise click.UsageError(f"{data_dir} holds no cluster: name its directory with --data")
     with progress("collecting"):
-        if cluster:
-            files = dict(kubernetes_files(cluster, namespace))
-        else:
-            files = {
-                "status.json": output_of(*DWCP, "status", "-o", "json", "--data", str(data_dir)),
-                "links.txt": output_of(*DWCP, "links", "--data", str(data_dir)),
-                **dict(local_files(data_dir)),
-            }
+        files = {
+            "status.json": output_of(*DWCP, "status", "-o", "json", "--data", str(data_dir)),
+            "links.txt": output_of(*DWCP, "links", "--data", str(data_dir)),
+            **dict(local_files(data_dir)),
+        }
     save_report(target, files)
 
 

@@ -49,7 +49,7 @@ def local_files(data: Path) -> Iterator[tuple[str, str]]:
 
 
 def kubernetes_files(
-    cluster: str, namespace: str, kubectl: Sequence[str] = ("kubectl",)
+    cluster: str, namespace: str, kubectl: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
     """The name and text of each file about a cluster on Kubernetes. `kubectl` may have flags."""
     run = partial(output_of, *kubectl, f"--namespace={namespace}")

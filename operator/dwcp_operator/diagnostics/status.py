@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import time
 from datetime import datetime
 from pathlib import Path
@@ -67,29 +66,6 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     return status if is_current and status["conditions"] else None
 
 
-def kubernetes_status(cluster: str, namespace: str) -> dict[str, Any]:
-    """The status of a resource on Kubernetes, shaped like a local one. Raises AdminError."""
-    import urllib3
-    from kubernetes import client, config
-
-    from dwcp_operator.resource.cluster import GROUP, KIND, PLURAL, VERSION
-
-    try:
-        api = client.CustomObjectsApi(client.ApiClient(_kubernetes_configuration()))
-        resource: Any = api.get_namespaced_custom_object(GROUP, VERSION, namespace, PLURAL, cluster)
-    except config.ConfigException as error:
-        raise NoClusterError(f"no Kubernetes configuration ({error}): set KUBECONFIG") from None
-    except client.ApiException as error:
-        if error.status == 404:
-            raise NoClusterError(
-                f"no {KIND} {cluster} in namespace {namespace}: see `kubectl get dwcp -A`"
-            ) from None
-        raise AdminError(f"Kubernetes answered {error.status} {error.reason}") from None
-    except urllib3.exceptions.HTTPError as error:
-        raise AdminError(f"Kubernetes does not answer: {error}; is KUBECONFIG right?") from None
-    return resource_status(resource)
-
-
 def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
     """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
     status = resource.get("status", {})
@@ -117,21 +93,3 @@ def _unless_stale(
     message = f"the operator has not updated the status since {last}: check it, and your clock"
     stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
     return [c | stale if c["type"] in ("Available", "Ready") else c for c in conditions]
-
-
-def _kubernetes_configuration() -> Any:
-    """Load the configuration as kubectl does: from KUBECONFIG, the home directory, or the pod."""
-    from kubernetes import client, config
-
-    files = os.environ.get("KUBECONFIG") or str(Path.home() / ".kube" / "config")
-    configuration = client.Configuration()
-    configuration.retries = False
-    if any(Path(file).exists() for file in files.split(os.pathsep)):
-        config.load_kube_config(  # type: ignore[no-untyped-call]
-            config_file=files, client_configuration=configuration
-        )
-    else:
-        config.load_incluster_config(  # type: ignore[no-untyped-call]
-            client_configuration=configuration
-        )
-    return configuration

@@ -7,9 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import psutil
@@ -21,6 +18,21 @@ from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource.manifest import load_manifest
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
+STATUS = {
+    "mode": "Internet",
+    "epoch": 0,
+    "view": 7,
+    "primary": "demo-2",
+    "lastSwitch": {
+        "before": "Datacenter",
+        "after": "Internet",
+        "reason": "network",
+        "index": 70,
+        "roundTripUs": 120_000,
+    },
+    "members": [{"name": "demo-0", "role": "backup"}],
+    "conditions": [{"type": "Available", "status": "True", "reason": "Any", "message": "4 of 4"}],
+}
 
 
 def run_up(*arguments: str) -> Result:
@@ -100,7 +112,7 @@ finally:
 def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) -> None:
     here = psutil.Process()
     supervisor = {"pid": here.pid, "started": here.create_time()}
-    tree = {"cluster": "demo", "namespace": "prod", **RESOURCE["status"]}
+    tree = {"cluster": "demo", "namespace": "prod", **STATUS}
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
     (tmp_path / "status.json").write_text(json.dumps(tree))
     command = [sys.executable, "-c", LOADED, "status", "--data", str(tmp_path)]
@@ -113,7 +125,7 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
 def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> None:
     supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has reused the PID
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
-    (tmp_path / "status.json").write_text(json.dumps(RESOURCE["status"]))
+    (tmp_path / "status.json").write_text(json.dumps(STATUS))
     os.utime(tmp_path / "status.json", (1, 1))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
     assert (result.exit_code, "is not a data directory of dwcp" in result.stderr) == (3, True)
@@ -125,7 +137,7 @@ INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_
 
 def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
     def publish(view: int) -> None:
-        tree = {"cluster": "demo", **RESOURCE["status"], "view": view}
+        tree = {"cluster": "demo", **STATUS, "view": view}
         (tmp_path / "next").write_text(json.dumps(tree))
         (tmp_path / "next").replace(tmp_path / "status.json")
 
@@ -144,145 +156,6 @@ def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
             assert (watch.wait(30), watch.stdout.read()) == (0, b"")
         finally:
             watch.kill()
-
-
-# --- Kubernetes --------------------------------------------------------------------------------
-
-RESOURCE = {
-    "metadata": {"name": "demo", "namespace": "prod"},
-    "spec": {"replicas": 4},
-    "status": {
-        "mode": "Internet",
-        "epoch": 0,
-        "view": 7,
-        "primary": "demo-2",
-        "ready": "4/4",
-        "members": [
-            {
-                "name": "demo-0",
-                "id": 0,
-                "role": "backup",
-                "ready": True,
-                "endpoint": "http://x",
-                "suspicion": "silent",
-                "view": 7,
-                "viewReason": "timeout",
-            }
-        ],
-        "lastSwitch": {
-            "before": "Datacenter",
-            "after": "Internet",
-            "reason": "network",
-            "index": 70,
-            "time": "2026-01-01T00:00:00Z",
-            "roundTripUs": 120_000,
-            "ofANewerOperator": 1,
-        },
-        "conditions": [
-            {
-                "type": "Available",
-                "status": "True",
-                "reason": "RequestsSucceed",
-                "message": "4 of 4",
-            }
-        ],
-    },
-}
-
-
-class _Api(BaseHTTPRequestHandler):
-    """A fake API server for one resource."""
-
-    def do_GET(self) -> None:
-        known = self.path == "/apis/dwcp.dev/v1alpha1/namespaces/prod/dwcpclusters/demo"
-        body = json.dumps(RESOURCE if known else {"kind": "Status", "code": 404}).encode()
-        self.send_response(200 if known else 404)
-        self.send_header("Content-Type", "application/json")
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002
-        return
-
-
-@pytest.fixture
-def kubeconfig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), _Api)
-    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-    thread.start()
-    path = tmp_path / "config"
-    path.write_text(
-        json.dumps(
-            {
-                "apiVersion": "v1",
-                "kind": "Config",
-                "clusters": [
-                    {
-                        "name": "c",
-                        "cluster": {"server": f"http://127.0.0.1:{server.server_port}"},
-                    }
-                ],
-                "users": [{"name": "u", "user": {}}],
-                "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
-                "current-context": "x",
-            }
-        )
-    )
-    monkeypatch.setenv("KUBECONFIG", str(path))
-    yield path
-    server.shutdown()
-    thread.join(10)
-    server.server_close()
-
-
-def run_status(*arguments: str) -> Result:
-    return CliRunner().invoke(status, list(arguments))
-
-
-@pytest.mark.slow
-def test_status_shows_a_cluster_on_kubernetes(kubeconfig: Path) -> None:
-    result = run_status("--cluster", "demo", "-n", "prod", "-o", "json")
-    assert result.exit_code == 0, result.output
-    tree = json.loads(result.stdout)
-    assert (tree["cluster"], tree["namespace"], tree["view"]) == ("demo", "prod", 7)
-    assert (tree["mode"], tree["epoch"], tree["primary"]) == ("Internet", 0, "demo-2")
-    assert tree["members"][0]["pid"] is None
-    table = run_status("--cluster", "demo", "-n", "prod").stdout
-    assert "prod/demo  mode Internet  epoch 0  view 7  primary demo-2" in table
-    assert "Available" in table
-
-
-@pytest.mark.slow
-def test_status_shows_suspicions_and_the_last_mode_switch(kubeconfig: Path) -> None:
-    result = run_status("--cluster", "demo", "-n", "prod")
-    assert result.exit_code == 0, result.output
-    assert "demo-0: suspicion: silent" in result.stdout
-    assert "why the leader last changed: timeout (from demo-0)" in result.stdout
-    decided = "Datacenter to Internet at index 70 (network): round trip 120.00 ms"
-    assert f"mode decided last: {decided}" in result.stdout
-
-
-@pytest.mark.slow
-def test_a_missing_resource_gives_exit_code_3(kubeconfig: Path) -> None:
-    result = run_status("--cluster", "demo", "-n", "elsewhere")
-    assert result.exit_code == 3
-    assert "no DWCPCluster demo in namespace elsewhere" in result.stderr
-
-
-def test_a_missing_kubeconfig_gives_exit_code_3(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
-    monkeypatch.setenv("HOME", str(tmp_path))
-    result = run_status("--cluster", "demo")
-    assert result.exit_code == 3
-    assert "no Kubernetes configuration" in result.stderr
-
-
-def test_cluster_and_data_cannot_be_combined(tmp_path: Path) -> None:
-    result = run_status("--cluster", "demo", "--data", str(tmp_path))
-    assert result.exit_code == 2
-    assert "give one" in result.stderr
 
 
 def test_a_dry_run_shows_the_changes_and_makes_none(tmp_path: Path) -> None:

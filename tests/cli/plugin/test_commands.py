@@ -24,6 +24,7 @@ from support.pages import until
 pytestmark = pytest.mark.slow
 
 MEMBERS = ["demo-0", "demo-1", "demo-2", "demo-3"]
+AVAILABLE = {"type": "Available", "status": "True", "reason": "RequestsSucceed", "message": ""}
 
 
 def demo(annotations: dict[str, str] | None = None, spec: object = None, **status: object) -> Any:
@@ -123,6 +124,23 @@ def test_a_request_that_cannot_work_changes_nothing(
     result = kubernetes.run(line)  # the fake has no answer to any request
     assert result.exit_code in (1, 2)
     assert message in result.stderr
+
+
+def test_status_shows_suspicions_and_the_last_mode_switch(kubernetes: Kubernetes) -> None:
+    member = {"name": "demo-0", "suspicion": "silent", "view": 7, "viewReason": "timeout"}
+    switch = {"before": "Datacenter", "after": "Internet", "reason": "network", "index": 70}
+    switch |= {"roundTripUs": 120_000, "ofANewerOperator": 1}
+    known = {"mode": "Internet", "epoch": 0, "view": 7, "primary": "demo-2"}
+    raw = demo(**known, members=[member], lastSwitch=switch, conditions=[AVAILABLE])
+    kubernetes.answers["get"] = [(0, raw)]
+    result = kubernetes.run("status demo")
+    assert result.exit_code == 0, result.output
+    assert "shop/demo  mode Internet  epoch 0  view 7  primary demo-2" in result.stdout
+    assert "demo-0: suspicion: silent" in result.stdout
+    assert "why the leader last changed: timeout (from demo-0)" in result.stdout
+    assert "Datacenter to Internet at index 70 (network): round trip 120.00 ms" in result.stdout
+    tree = json.loads(kubernetes.run("status demo -o json").stdout)
+    assert (tree["cluster"], tree["view"], tree["members"][0]["pid"]) == ("demo", 7, None)
 
 
 def test_replace_keeps_a_request_that_somebody_made_meanwhile(kubernetes: Kubernetes) -> None:
