@@ -18,31 +18,36 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final
 
+import yaml
+
 COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
-"""The size limit for each member's log. The end is kept."""
+"""The size limit for each member's log."""
+LOG_LINES_MAX: Final = 50_000
+"""kubectl's limit in bytes would keep the beginning of a log. This one keeps the end."""
 SECRET: Final = re.compile(
-    r"(?i)([\"']?[\w.-]*(?:passw|secret|token|private.?key)[\w.-]*[\"']?\s*[:=]\s*)"
-    r"(\"[^\"]*\"|'[^']*'|[^\s,}]+)"
+    r"(?i)((?:passw|secret|token|private.?key)[\w.-]{0,64}[\"']?\s*[:=]\s*)"
+    r"(\"[^\"\n]*\"|'[^'\n]*'|[^\s,}]+)"
 )
-"""A field whose name says that its value is a secret."""
-SECRET_VARIABLE: Final = re.compile(
-    r"(?i)(name\"?: ?\"?[\w.-]*(?:passw|secret|token|key)[\w.-]*\"?,?(\s*)\"?value\"?: ?)"
-    r"(\"(?:\\.|[^\"\\])*\"|.*(?:\2 +.*)*)"
-)
-"""The same as a Pod's environment variable, in YAML or JSON. A value may have several lines."""
-DESCRIBED_VARIABLE: Final = re.compile(r"(?m)^( +\w*(?:PASSW|SECRET|TOKEN|KEY)\w*: +).+")
-"""The same in the output of `kubectl describe`."""
+"""A field whose name says that its value is a secret. A liar's log must not make it slow."""
+URL_USER: Final = re.compile(r"(://)[^\s/@]{1,256}(?=@)")
+CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+REMOVED: Final = "(removed)"
 ABOUT: Final = """\
-Made by `dwcp report` for a bug report. It holds no keys, tokens or passwords, and none of your
-data, but names of hosts, clients and members. Look through the files before you send them.
+Made by `dwcp report` for a bug report. It holds none of DWCP's keys and none of your data, but
+names of hosts, clients and members, and the logs of containers that you added to the Pods.
+Look through the files before you send them.
 
 """
 
 
 def local_files(data: Path) -> Iterator[tuple[str, str]]:
     """The name and text of each file about a local cluster."""
-    yield "manifest.yaml", (data / "manifest.yaml").read_text()
+    try:
+        manifest = yaml.safe_load((data / "manifest.yaml").read_bytes())
+    except yaml.YAMLError:  # its message would quote the file
+        manifest = "It is not valid YAML."
+    yield "manifest.yaml", yaml.safe_dump(_without_values(manifest), sort_keys=False)
     yield "events.txt", (data / "supervisor.log").read_text()
     logs = {path.stem: _end_of(path) for path in sorted((data / "logs").glob("*.log"))}
     yield "members.log", merge_logs(logs)
@@ -54,13 +59,13 @@ def kubernetes_files(
     """The name and text of each file about a cluster on Kubernetes. `kubectl` may have flags."""
     run = partial(output_of, *kubectl, f"--namespace={namespace}")
     ours = f"--selector=dwcp.dev/cluster={cluster}"
-    yield "resource.yaml", run("get", "dwcpcluster", cluster, "--output=yaml")
+    yield "resource.json", run("get", "dwcpcluster", cluster, "--output=json")
     yield "events.txt", run("get", "events", "--sort-by=.metadata.creationTimestamp")
     yield "objects.txt", run("get", "persistentvolumeclaims,services", ours, "--output=wide")
-    yield "pods.txt", run("describe", "pods", ours)
+    yield "pods.json", run("get", "pods", ours, "--output=json")
     pods = re.findall(r"(?m)^pod/(\S+)$", run("get", "pods", ours, "--output=name"))
-    limit = f"--limit-bytes={LOG_BYTES_MAX}"
-    logs = {pod: run("logs", "--all-containers", limit, pod) for pod in pods}
+    limits = f"--tail={LOG_LINES_MAX}", f"--limit-bytes={LOG_BYTES_MAX}"
+    logs = {pod: run("logs", "--all-containers", *limits, pod) for pod in pods}
     yield "members.log", merge_logs(logs)
     yield "kubernetes.txt", run("version")
 
@@ -69,7 +74,7 @@ def output_of(*command: str) -> str:
     """A command's output. A failure goes into the report instead of aborting it."""
     try:
         done = subprocess.run(  # noqa: S603 - no shell
-            command, capture_output=True, text=True, timeout=COMMAND_S_MAX, check=False
+            command, capture_output=True, errors="replace", timeout=COMMAND_S_MAX, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{error}\n"
@@ -91,8 +96,8 @@ def merge_logs(logs: Mapping[str, str]) -> str:
     def entries(name: str, text: str) -> Iterator[tuple[str, str]]:
         stamp = ""
         for line in text.splitlines():
-            with suppress(ValueError, KeyError, TypeError):  # a traceback has no time of its own
-                stamp = json.loads(line)["ts"]
+            if written := re.search(r'"ts": ?"([^"]*)"', line):  # a traceback has no time
+                stamp = written[1]
             yield stamp, f"{name} {line}\n"
 
     every = [entries(name, text) for name, text in logs.items()]
@@ -105,12 +110,38 @@ def _versions() -> str:
     return "\n".join([platform.platform(), f"Python {sys.version}", *packages]) + "\n"
 
 
+def _without_values(node: object) -> object:
+    """Objects of Kubernetes without the texts that users put into a pod template.
+
+    A variable's name does not tell whether its value is a secret, so no value is kept.
+    """
+    if isinstance(node, list):
+        return [_without_values(item) for item in node]
+    if not isinstance(node, dict):
+        return node
+    kept = {key: _without_values(value) for key, value in node.items()}
+    for key in kept.keys() & {"value", "command", "args", "volumeAttributes", "options"}:
+        kept[key] = REMOVED
+    if isinstance(annotations := kept.get("annotations"), dict):
+        annotations |= {key: REMOVED for key in annotations if not str(key).startswith("dwcp.dev/")}
+    return kept
+
+
+def _clean(name: str, text: str) -> str:
+    """A file's text without secrets, and without characters that control a terminal."""
+    if name.endswith(".json"):
+        with suppress(ValueError):  # the command printed only an error
+            tree, end = json.JSONDecoder().raw_decode(text)
+            text = json.dumps(_without_values(tree), indent=2) + text[end:]
+    for pattern in (SECRET, URL_USER):
+        text = pattern.sub(rf"\1{REMOVED}", text)
+    return CONTROL.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
 def write_archive(target: Path, files: Mapping[str, str]) -> int:
     """Write the files and a list of versions, without secrets. Returns the size in bytes."""
     files = {**files, "versions.txt": _versions()}
-    clean = files
-    for pattern in (SECRET_VARIABLE, DESCRIBED_VARIABLE, SECRET):
-        clean = {name: pattern.sub(r"\1(removed)", text) for name, text in clean.items()}
+    clean = {name: _clean(name, text) for name, text in files.items()}
     listed = "".join(f"{name}  {len(text):,} characters\n" for name, text in clean.items())
     with tarfile.open(target, "w:gz") as archive:
         for name, text in {"README.txt": ABOUT + listed, **clean}.items():

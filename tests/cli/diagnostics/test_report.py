@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp_cli.diagnostics.report import report
-from dwcp_operator.diagnostics.report import merge_logs, write_archive
+from dwcp_operator.diagnostics.report import local_files, merge_logs, output_of, write_archive
 from support.cli.local import Local
 
 
@@ -29,10 +30,7 @@ def texts(archive: Path) -> dict[str, str]:
         "DWCP_TOKEN=hunter2",
         '{"clientSecret": "hunter2", "port": 1}',
         "privateKey: hunter2",
-        "  - name: API_KEY\n    value: hunter2",
-        "  - name: PASSWORD\n    value: |\n      one\n      hunter2",
-        '{"env":[{"name":"DB_PASSWORD","value":"a\\"hunter2"}]}',
-        "      API_KEY:  hunter2 hunter2",
+        "cannot reach https://ann:hunter2@traces.example/v1",
     ],
 )
 def test_secrets_are_removed(tmp_path: Path, line: str) -> None:
@@ -42,6 +40,32 @@ def test_secrets_are_removed(tmp_path: Path, line: str) -> None:
     assert "(removed)" in text
     assert text.startswith("before")
     assert text.endswith("after")
+
+
+def test_no_value_of_a_pod_template_is_kept(tmp_path: Path) -> None:
+    container = {"env": [{"name": "DSN", "value": "one\nhunter2"}], "args": ["-p", "hunter2"]}
+    annotations = {"mesh/login": "hunter2", "dwcp.dev/hand-over": "1/7"}
+    pod = json.dumps({"metadata": {"annotations": annotations}, "containers": [container]})
+    (tmp_path / "manifest.yaml").write_text(pod)
+    (tmp_path / "supervisor.log").touch()
+    files = {"pods.json": f"{pod}\nWarning: old\n", **dict(local_files(tmp_path))}
+    write_archive(tmp_path / "r.tar.gz", files)
+    saved = texts(tmp_path / "r.tar.gz")
+    assert saved["pods.json"].endswith("Warning: old\n")
+    for text in (saved["pods.json"], saved["manifest.yaml"]):
+        assert "hunter2" not in text
+        assert all(word in text for word in ("DSN", "mesh/login", "1/7"))
+
+
+@pytest.mark.timeout(60)
+def test_a_liars_log_cannot_prevent_the_report_or_control_the_terminal(tmp_path: Path) -> None:
+    lines = ['{"ts": 1}', "[" * 100_000, "a" * 200_000, "\x1b[2J", "token='"]
+    liar = "\n".join(lines) + output_of("printf", r"\n\377\n")
+    log = merge_logs({"liar": liar, "honest": '{"ts": "2", "event": "it\'s here"}\n'})
+    write_archive(tmp_path / "r.tar.gz", {"members.log": log})
+    text = texts(tmp_path / "r.tar.gz")["members.log"]
+    assert "\x1b" not in text
+    assert text.endswith('honest {"ts": "2", "event": "it\'s here"}\n')
 
 
 def test_logs_are_merged_by_time_and_tracebacks_stay_with_their_line() -> None:

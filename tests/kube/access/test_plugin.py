@@ -169,7 +169,7 @@ def test_a_report_contains_no_secret(admin: User, cluster: Cluster, tmp_path: Pa
     admin.run(f"report demo --to {tmp_path}/r.tar.gz")
     with tarfile.open(tmp_path / "r.tar.gz") as archive:
         files = {Path(one.name).name: archive.extractfile(one).read() for one in archive}
-    for name in ("resource.yaml", "objects.txt", "pods.txt", "members.log"):
+    for name in ("resource.json", "objects.txt", "pods.json", "members.log"):
         assert b"demo-3" in files[name], name
     everything = b"".join(files.values())
     for secret in cluster.sandbox.get("secrets", cluster.where)["items"]:
