@@ -9,7 +9,6 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
-from dwcp_console.guard import Handler
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
@@ -22,11 +21,11 @@ async def serve(
     port: int,
     tls: TlsFiles | None,
     on_ready: Callable[[int], None],
-    root: Handler | None = None,
+    prefix: str = PREFIX,
 ) -> None:
     """Serve until SIGTERM or SIGINT. Raises OSError.
 
-    `on_ready` gets the port once it is open. `root` answers /, which by default leads to the page.
+    `on_ready` gets the port once it is open. `prefix` is the page's path. It may be a secret.
     """
     registry = CollectorRegistry()
     monitor = TlsMonitor(registry)
@@ -43,10 +42,10 @@ async def serve(
     stop = stop_on_signal()
     async with opened_site as site:
         app = web.Application(client_max_size=BODY_BYTES_MAX)
-        app.router.add_get("/", root or _redirect)
+        app.router.add_get("/", _redirect)
         app.router.add_get("/readyz", readyz)
         app.router.add_get("/metrics", scrape)
-        app.add_subapp(PREFIX, Console(site).application())
+        app.add_subapp(prefix, Console(site).application())
         server = HttpServer(runner_of(app, shutdown_s=1))
         try:
             # Users sign in with Kubernetes tokens, which must not cross the network unencrypted.

@@ -116,14 +116,12 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
         address = re.search(r"127.0.0.1:(\d+)(\S+)", console.wait_for("\n"))
         assert address is not None
         port, where = int(address[1]), f"?cluster={cluster.namespace}/demo"
-        assert admin.http(port, f"/console/api/keys{where}")[0].status == 401
-        assert admin.http(port, "/?key=guess")[0].status == 403
-        entered, _ = admin.http(port, address[2])
-        assert entered.headers["Location"] == f"/console/{where}"
-        cookie = entered.headers["Set-Cookie"].partition(";")[0]
+        assert address[2].endswith(where)
+        assert admin.http(port, f"/console/api/keys{where}")[0].status == 404
+        assert admin.http(port, address[2])[0].status == 200
 
         def ask(path: str, body: object = None) -> str:
-            response, text = admin.http(port, f"/console/api/{path}{where}", body, cookie)
+            response, text = admin.http(port, address[2].replace("?", f"api/{path}?"), body)
             assert response.status == 200, text
             return text
 

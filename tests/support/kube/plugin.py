@@ -98,14 +98,14 @@ class User:
         return ", ".join(names)
 
     def http(
-        self, port: int, path: str, body: object = None, cookie: str = ""
+        self, port: int, path: str, body: object = None
     ) -> tuple[http.client.HTTPResponse, str]:
         """Ask a server of the plugin. Of a stream, only the first line is read."""
         with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
             connection.sock = self._sandbox.connect("127.0.0.1", port)
             connection.sock.settimeout(60)
             method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-            connection.request(method, path, data, {"Cookie": cookie, "DWCP-Console": "1"})
+            connection.request(method, path, data, {"DWCP-Console": "1"})
             with connection.getresponse() as response:
                 return response, response.readline().decode()
 

@@ -1,7 +1,8 @@
 """The web console on a user's own machine, as `kubectl dwcp console` serves it.
 
 It acts with that user's rights. Other users of the machine can reach its port, so a browser needs
-the random key in the address that the command prints.
+the random path in the address that the command prints. A cookie would not be safe: browsers send it
+to all ports of a host, including those of other users.
 """
 
 from __future__ import annotations
@@ -10,15 +11,13 @@ import math
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import Final, NoReturn
+from typing import NoReturn
 
 import msgspec
 from aiohttp import web
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp_console.guard import COOKIE, set_session
-from dwcp_console.server import PREFIX
 from dwcp_console.session import Session
 from dwcp_console.standalone import serve
 from dwcp_operator.kube.api import CLUSTER, KubeApi
@@ -26,32 +25,18 @@ from dwcp_operator.kube.console.actions import refusals
 from dwcp_operator.kube.console.site import KubeSite, User, row_of
 from dwcp_operator.kube.objects.names import Object
 
-COOKIE_S: Final = 30 * 24 * 3600
-"""The key is useless anyway once the command has ended."""
-_ADVICE: Final = "open the address that `kubectl dwcp console` printed"
-
 
 class PersonalSite(KubeSite):
     """A site with one user, whose credentials `api` has. `cluster` is NAMESPACE/NAME."""
 
     def __init__(self, api: KubeApi, cluster: str) -> None:
         super().__init__(api)
-        self.key = secrets.token_urlsafe(32)
         self._cluster = cluster
-
-    async def enter(self, request: web.Request) -> web.Response:
-        """Turn the key in the address into a cookie, and go to the cluster's page."""
-        if not self._is_key(request.query.get("key", "")):
-            return web.Response(status=403, text=f"The key is wrong: {_ADVICE}.\n")
-        page = f"{PREFIX}/?cluster={self._cluster}"
-        response = web.Response(status=302, headers={"Location": page})
-        set_session(request, response, self.key, COOKIE_S)
-        return response
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> NoReturn:
         """Tokens are not accepted, because kubectl would ignore them."""
         del request, name, password
-        raise errors.Refused(Code.UNAUTHENTICATED, _ADVICE)
+        raise errors.Refused(Code.INVALID_ARGUMENT, "this console needs no sign-in")
 
     async def session(self, request: web.Request) -> Session:
         """The rights of the client whose Secret the user may read."""
@@ -69,12 +54,8 @@ class PersonalSite(KubeSite):
         return await super()._resource(request)
 
     def _user(self, request: web.Request) -> User:
-        if not self._is_key(request.cookies.get(COOKIE, "")):
-            raise errors.Refused(Code.UNAUTHENTICATED, _ADVICE)
+        del request  # it has the secret path, or it would not have been routed here
         return User("", self._api, math.inf)
-
-    def _is_key(self, text: str) -> bool:
-        return text.isascii() and secrets.compare_digest(text, self.key)
 
 
 async def serve_personal(
@@ -85,9 +66,9 @@ async def serve_personal(
     `socket_path` is that of `kubectl proxy`. `on_ready` gets the address to open.
     """
     async with KubeApi.through_proxy(socket_path) as api:
-        site = PersonalSite(api, f"{namespace}/{name}")
+        cluster, prefix = f"{namespace}/{name}", f"/{secrets.token_hex(16)}"
 
         def announce(chosen: int) -> None:
-            on_ready(f"http://127.0.0.1:{chosen}/?key={site.key}")
+            on_ready(f"http://127.0.0.1:{chosen}{prefix}/?cluster={cluster}")
 
-        await serve(nullcontext(site), port, None, announce, site.enter)
+        await serve(nullcontext(PersonalSite(api, cluster)), port, None, announce, prefix)
