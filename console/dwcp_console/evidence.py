@@ -66,7 +66,9 @@ async def proofs(cluster: Epochs) -> list[Proof]:
 async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Published]:
     try:
         # TLS is not verified: the signatures authenticate a proof
-        async with http.get(f"{member.client}/dwcp/v1/evidence", ssl=False) as response:
+        async with http.get(
+            f"{member.client}/dwcp/v1/evidence", ssl=False, allow_redirects=False
+        ) as response:
             return _decode_published(await read_body(response, ANSWER_BYTES_MAX))
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
         return []

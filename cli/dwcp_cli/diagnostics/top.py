@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
@@ -13,6 +14,7 @@ import click
 from rich.text import Text
 from textual.app import App, ComposeResult
 from textual.binding import Binding, BindingType
+from textual.css.query import NoMatches
 from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
@@ -26,7 +28,12 @@ REFRESH_S: Final = 1.0
 RATES_KEPT: Final = 120
 EVENTS_SHOWN: Final = 200
 COLUMNS: Final = ("member", "role", "ready", "healthy", "lag", "applied", "problem")
-PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"), ("ByzantineFault", "True"))
+PROBLEMS: Final = (
+    ("Available", "False"),
+    ("Available", "Unknown"),
+    ("Degraded", "True"),
+    ("ByzantineFault", "True"),
+)
 """Conditions whose messages are shown."""
 
 
@@ -156,10 +163,11 @@ class Top(App[None]):
     async def update_view(self) -> None:
         """Show the current status, and what the leader says now."""
         status = await asyncio.to_thread(self._source.status)
-        self._show_status(status)
-        self._show_speed(await asyncio.to_thread(ask_speed, status, self._source.reachable))
-        for line in (await asyncio.to_thread(self._source.new_events))[-EVENTS_SHOWN:]:
-            self.query_one("#events", RichLog).write(cell_text(line))
+        with suppress(NoMatches):  # the user has quit meanwhile
+            self._show_status(status)
+            self._show_speed(await ask_speed(status, self._source.reachable))
+            for line in (await asyncio.to_thread(self._source.new_events))[-EVENTS_SHOWN:]:
+                self.query_one("#events", RichLog).write(cell_text(line))
 
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))
@@ -167,8 +175,8 @@ class Top(App[None]):
         # Members choose some of these texts, and invalid markup would end the program.
         summary = Text.assemble(
             (f"{status['namespace']}/{status['cluster']}", "bold"),
-            f"  {status.get('summary') or ''}\n"
-            f"{status.get('modeReason') or ''}\n"
+            f"  {cell_text(status.get('summary') or '')}\n"
+            f"{cell_text(status.get('modeReason') or '')}\n"
             f"epoch {status.get('epoch')}, view {status.get('view')}, led by "
             f"{status.get('primary') or 'nobody'}\n{cell_text('; '.join(problems))}",
         )

@@ -48,7 +48,10 @@ async def records_of(
     """Fetch a replica's records after epoch `after`, unverified. Empty if that fails."""
     url = f"{member.client.rstrip('/')}/dwcp/v1/epochs?from={after}"
     try:
-        async with asyncio.timeout(ASK_S_MAX), http.get(url, ssl=trust) as response:
+        async with (
+            asyncio.timeout(ASK_S_MAX),
+            http.get(url, ssl=trust, allow_redirects=False) as response,
+        ):
             return _decode_records(await read_body(response, RECORDS_BYTES_MAX)).records
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
         return ()

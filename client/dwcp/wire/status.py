@@ -244,7 +244,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     snapshot_index: int = 0
     state_transfer: int | None = None
     state_transfer_left: int = 0
-    revision: int = 0
+    revision: Count = 0
     store: StoreView | None = None
     pending_requests: int = 0
     ready: bool = False

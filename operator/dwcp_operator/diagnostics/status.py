@@ -70,26 +70,28 @@ def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
     """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
     status = resource.get("status", {})
     members = [{"pid": None, "appliedIndex": None, **m} for m in status.get("members", [])]
-    return {
+    tree = {
         "cluster": resource["metadata"]["name"],
         "namespace": resource["metadata"]["namespace"],
         **{k: status.get(k) for k in ("mode", "epoch", "view", "primary")},
         **status,
-        "conditions": _unless_stale(status.get("conditions", []), members),
+        "conditions": status.get("conditions", []),
         "members": members,
     }
+    return _unless_stale(tree)
 
 
-def _unless_stale(
-    conditions: list[dict[str, Any]], members: list[dict[str, Any]]
-) -> list[dict[str, Any]]:
-    """The conditions. Available and Ready are unknown if the operator has stopped updating them."""
-    last = max((m["lastSeen"] for m in members if m.get("lastSeen")), default=None)
+def _unless_stale(tree: dict[str, Any]) -> dict[str, Any]:
+    """The status. Its health is unknown if the operator has stopped updating it."""
+    last = max((m["lastSeen"] for m in tree["members"] if m.get("lastSeen")), default=None)
     if (
         last is None
         or abs(time.time() - datetime.fromisoformat(last).timestamp()) < KUBERNETES_AGE_S_MAX
     ):
-        return conditions
+        return tree
     message = f"the operator has not updated the status since {last}: check it, and your clock"
     stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
-    return [c | stale if c["type"] in ("Available", "Ready") else c for c in conditions]
+    conditions = [
+        c | stale if c["type"] in ("Available", "Ready") else c for c in tree["conditions"]
+    ]
+    return tree | {"summary": "Unknown", "conditions": conditions}

@@ -143,7 +143,7 @@ async def _collect(chain: RecordChain) -> list[tuple[object, object]]:
         try:
             url = f"{member.client}/dwcp/v1/evidence"
             # TLS is not verified: a proof's signatures authenticate it
-            async with session.get(url, ssl=False) as response:
+            async with session.get(url, ssl=False, allow_redirects=False) as response:
                 body = await read_body(response, ANSWER_BYTES_MAX)
                 return [(proof["proof"], proof.get("record")) for proof in json.loads(body)]
         except (

@@ -155,7 +155,9 @@ class MemberGenesis:
         assert stored is not None, "peers are known from the stored genesis"
         try:
             # TLS is not verified: the signatures authenticate the genesis
-            async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
+            async with session.get(
+                f"{base_url}/dwcp/v1/genesis", ssl=False, allow_redirects=False
+            ) as response:
                 if response.status != 200:
                     return
                 body = await read_body(response, GENESIS_BYTES_MAX)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from contextlib import closing, suppress
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 from textual.widgets import DataTable, RichLog, Static
 
 from dwcp_cli.diagnostics.top import LocalSource, Top, top
+from dwcp_operator.diagnostics.speed import ask_speed
+from dwcp_operator.diagnostics.status import resource_status
 
 STATUS = {
     "cluster": "demo",
@@ -55,6 +60,41 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
         await pilot.pause()
         assert "demo-0: [/x]" in str(app.query_one("#summary", Static).render())
         assert r"[/x]\x1b[2J" in app.query_one("#members", DataTable).render_line(1).text
+
+
+async def test_a_status_that_the_operator_no_longer_updates_is_not_healthy(tmp_path: Path) -> None:
+    members = [{"name": "demo-0", "lastSeen": "2020-01-01T00:00:00Z"}]
+    conditions = [{"type": "Available", "status": "True", "message": ""}]
+    old = {"summary": "Healthy", "members": members, "conditions": conditions}
+    status = resource_status({"metadata": {"name": "demo", "namespace": "shop"}, "status": old})
+    (tmp_path / "status.json").write_text(json.dumps(status))
+    (tmp_path / "supervisor.log").touch()
+    app = Top(LocalSource(tmp_path))
+    async with app.run_test():
+        summary = str(app.query_one("#summary", Static).render())
+    assert "Healthy" not in summary
+    assert "has not updated the status" in summary
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("head", [b"302 Found\r\nLocation: /elsewhere", b"200 OK"])
+async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes) -> None:
+    requests = []
+
+    async def liar(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        with closing(writer), suppress(OSError):
+            writer.write(b"HTTP/1.0 " + head + b"\r\n\r\n")
+            while head == b"200 OK":
+                writer.write(bytes(65536))
+                await writer.drain()
+
+    async with await asyncio.start_server(liar, "127.0.0.1", 0) as server:
+        endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        status = {"primary": "demo-0", "members": [{"name": "demo-0", "endpoint": endpoint}]}
+        assert await ask_speed(status, str) is None
+    assert len(requests) == 1
 
 
 def test_without_a_cluster_the_error_says_what_to_do(tmp_path: Path) -> None:
