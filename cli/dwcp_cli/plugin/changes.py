@@ -176,7 +176,7 @@ def backup(
     }
     created = cluster.kubectl.request("POST", cluster.path("dwcpbackups"), body)
     name = created["metadata"]["name"]
-    see = f"see `kubectl get dwcpbackup {name} -n {cluster.namespace}`"
+    see = "see " + cluster.command_line(f"get dwcpbackup {name}")
     if no_wait:
         show({"name": name}, f"The backup is requested: {see}.")
         return
@@ -234,7 +234,7 @@ def _require_running(cluster: KubeCluster) -> None:
 
 def _follow_cluster(cluster: KubeCluster, outcome: Outcome, timeout_s: float | None) -> None:
     """Wait for a change of the cluster. Without a timeout, only say that it is requested."""
-    see = f"see `kubectl dwcp status {cluster.name} -n {cluster.namespace}`"
+    see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
     if timeout_s is None:
         show(cluster.raw.get("status", {}), f"The change is requested: {see}.")
     else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import re
+import shlex
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from functools import wraps
@@ -110,10 +111,15 @@ class KubeCluster:
         path = self.path(f"dwcpclusters/{self.name}?fieldManager=kubectl-dwcp")
         self.raw = self.kubectl.request("PATCH", path, patch)
 
+    def command_line(self, words: str) -> str:
+        """`kubectl WORDS` to suggest. Without the user's flags, it could reach another cluster."""
+        flags = (flag for flag in self.kubectl.command[1:] if not flag.startswith("--namespace="))
+        return f"`kubectl {words} {shlex.join(['-n', self.namespace, *flags])}`"
+
     def require_awake(self) -> None:
         """Fail if the members are stopped on purpose."""
         if self.raw["spec"].get("hibernate"):
-            advice = f"run `kubectl dwcp hibernate off {self.name} -n {self.namespace}`"
+            advice = "run " + self.command_line(f"dwcp hibernate off {self.name}")
             raise KubeError(EXIT_REFUSED, f"{self.name} is hibernated: {advice}")
 
     # --- the members ---------------------------------------------------------------------------
@@ -138,7 +144,7 @@ class KubeCluster:
                 return self.get(f"secrets/{names[client]}")
             except KubeError as error:
                 if error.status == 404:
-                    advice = f"see `kubectl dwcp status {self.name} -n {self.namespace}`"
+                    advice = "see " + self.command_line(f"dwcp status {self.name}")
                     raise KubeError(EXIT_NO_CLUSTER, f"{error}: {advice}") from None
                 if error.status != 403:
                     raise
@@ -193,7 +199,9 @@ class KubeCluster:
         try:
             with asyncio.Runner(loop_factory=Loop) as runner:
                 return runner.run(work)
-        except errors.TimedOut:
+        except (errors.TimedOut, errors.NotEnoughReplies) as error:
+            status = self.command_line(f"dwcp status {self.name}")
+            error.args = (str(error).replace("`dwcp status`", status),)
             for (pod, _), forward in self._forwards.items():
                 if forward.problem:
                     warn(f"cannot forward a port to {pod}: {cell_text(forward.problem)}")

@@ -22,6 +22,7 @@ from dwcp_cli.plugin.kubectl import ANSWER_S_MAX, KubeError
 
 LIST_EVERY_S: Final = 2.0
 LINES_WAITING_MAX: Final = 1000
+LINE_BYTES_MAX: Final = 64 * 1024
 
 
 class _Line(NamedTuple):
@@ -38,7 +39,10 @@ class _Line(NamedTuple):
     "--tail", type=click.IntRange(min=1), metavar="N", help="Only each member's last N lines."
 )
 def logs(cluster: KubeCluster, *, follow: bool, tail: int | None) -> None:
-    """Print the logs of all members in the order of time, each line after its member's name."""
+    """Print the logs of all members in the order of time, each line after its member's name.
+
+    A line is cut after 64 KiB.
+    """
     limit = {} if tail is None else {"tailLines": str(tail)}
     last: dict[str, str] = {}
     for line in heapq.merge(*(_so_far(cluster, pod, limit) for pod in _pods(cluster))):
@@ -64,7 +68,10 @@ def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_L
     with cluster.kubectl.stream(
         "GET", cluster.path(f"pods/{pod}/log?{asked}"), None, timeout_s
     ) as log:
-        for line in log:
+        while line := log.readline(LINE_BYTES_MAX):
+            rest = line
+            while rest and not rest.endswith(b"\n"):  # a liar's line may never end
+                rest = log.readline(LINE_BYTES_MAX)
             stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
             if stamp[:1].isdigit():  # else it is the node's remark that the container is gone
                 yield _Line(stamp, pod, text)

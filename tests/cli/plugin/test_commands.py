@@ -17,6 +17,7 @@ from click.testing import CliRunner, Result
 
 from dwcp_cli.plugin import changes
 from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
+from dwcp_cli.plugin.logs import LINE_BYTES_MAX
 from dwcp_operator.resource import cluster as resource
 from support.cli import fake_kubectl
 from support.pages import until
@@ -109,7 +110,7 @@ def test_errors_of_kubectl_get_our_exit_codes(
     ("raw", "line", "message"),
     [
         (demo({changes.PAUSED: "true"}), "hibernate on demo", "is paused"),
-        (demo(spec={"hibernate": True}), "restart demo", "hibernate off demo"),
+        (demo(spec={"hibernate": True}), "restart demo --context p", "demo -n shop --context=p`"),
         (demo(), "replace demo demo-9", "demo-9 is not a member"),
         (demo(), "hand-over demo", "no leader"),
         (demo(membership={"names": ["demo-0"]}), "hand-over demo", "no other member"),
@@ -181,6 +182,14 @@ def test_logs_are_sorted_and_cannot_control_the_terminal(kubernetes: Kubernetes)
     result = kubernetes.run("logs demo")
     assert result.stdout == "demo-0 a\ndemo-2 b\ndemo-0 c\\x1b[2J\n"
     assert result.stderr == "warning: no log of demo-1: waiting to start\n"
+
+
+def test_a_long_line_of_a_log_is_cut(kubernetes: Kubernetes) -> None:
+    pods = {"items": [{"metadata": {"name": "demo-0"}}]}
+    log = f"1 {'9' * 3 * LINE_BYTES_MAX}\n2 next\n"
+    kubernetes.answers |= {"GET pods": [(200, pods)], "GET log": [(200, log)]}
+    lines = kubernetes.run("logs demo").stdout.splitlines()
+    assert lines == [f"demo-0 {'9' * (LINE_BYTES_MAX - 2)}", "demo-0 next"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
