@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
-    AlarmRequest,
     DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -194,7 +193,7 @@ class Accounts(Struct, frozen=True):
         if self.is_root(name) or isinstance(operation, _WITHOUT_KEYS):
             return True
         if not isinstance(operation, _ON_KEYS):
-            return isinstance(operation, AlarmRequest) and operation.action == "GET"
+            return False
         held = [one for role in self.users[name].roles for one in self.roles.get(role, ())]
         return all(
             _covered(key, range_end, (one for one in held if (one.write if write else one.read)))

@@ -59,12 +59,16 @@ async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
     asked = AlarmRequest(
         enum_name(_ACTIONS, m.action, "action"), enum_name(_ALARMS, m.alarm, "alarm")
     )
-    if asked.action != "GET" and asked.alarm == "NONE":
-        header, _ = await backend.ask(StatusRequest(), StatusResponse)
-        return pb.AlarmResponse(header=backend.header(header.revision))
-    header, result = await backend.ask(asked, AlarmResponse)
+    if asked.action == "GET" or asked.alarm == "NONE":
+        # `etcdctl endpoint health` lists the alarms, and only the status is open to every client.
+        header, store = await backend.ask(StatusRequest(), StatusResponse)
+        active = store.alarms if asked.action == "GET" else ()
+        names = tuple(name for name in active if asked.alarm in ("NONE", name))
+    else:
+        header, result = await backend.ask(asked, AlarmResponse)
+        names = result.alarms
     member = backend.member_id if asked.action == "GET" else m.memberID
-    alarms = [pb.AlarmMember(memberID=member, alarm=alarm) for alarm in result.alarms]
+    alarms = [pb.AlarmMember(memberID=member, alarm=name) for name in names]
     return pb.AlarmResponse(header=backend.header(header.revision), alarms=alarms)
 
 

@@ -165,6 +165,18 @@ async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, 
         assert await members.admin.get("secret/db") is not None
 
 
+@BOTH_KINDS
+async def test_every_user_can_list_the_alarms(tmp_path: Path, *, file: bool) -> None:
+    """Otherwise `etcdctl endpoint health` calls a healthy cluster unhealthy."""
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway(file=file)
+        root, ann = await gateway.enable()
+        await gateway.ok("maintenance/alarm", root, action="ACTIVATE", alarm="NOSPACE")
+        (alarm,) = (await gateway.ok("maintenance/alarm", ann))["alarms"]
+        assert alarm["alarm"] == "NOSPACE"
+        assert "alarms" not in await gateway.ok("maintenance/alarm", ann, alarm="CORRUPT")
+
+
 async def test_the_empty_key_cannot_be_granted(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
