@@ -261,7 +261,7 @@ class BackupReconciler:
         elif raw["spec"].get("suspend"):  # like a suspended CronJob
             ready = ("True", "Suspended", "spec.suspend is true: no backup is taken")
         needs_help = status.failures >= FAILURES_STALLED or need is not None
-        stalled = ("False", "NotStalled", "nothing needs your help")
+        stalled = ("False", "NotStalled", "no lasting problem")
         if ready[0] == "False" and needs_help:
             stalled = ("True", *ready[1:])
         conditions = tuple(

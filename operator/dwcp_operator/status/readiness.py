@@ -24,7 +24,7 @@ _PASSING: Final[Mapping[ConditionType, tuple[str, ...]]] = {
 }
 """Reasons that a healthy cluster has now and then, such as when its leader or its epoch changes."""
 _Verdict = tuple[Status, str, str]
-_NOT_STALLED: Final[_Verdict] = ("False", Reason.NOT_STALLED, "nothing needs your help")
+_NOT_STALLED: Final[_Verdict] = ("False", Reason.NOT_STALLED, "no lasting problem")
 
 
 class Readiness:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.resource.pods import Resources
 from dwcp_operator.resource.rules import amount
+from dwcp_operator.resource.template_schema import OWN_CONTAINERS
 
 MEMBER_REQUESTS: Final = {"cpu": "50m", "memory": "400Mi"}
 GATEWAY_REQUESTS: Final = {"cpu": "50m", "memory": "96Mi"}
@@ -50,6 +51,10 @@ def with_advice(refusal: str, field: str) -> str:
     """Add what to do, if a Pod was refused because of the resources that `field` sets."""
     if "exceeded quota" in refusal:
         return f"{refusal}; raise the namespace's ResourceQuota, or lower {field}"
+    listed = re.findall(r" for: ([^;\s]+)", refusal)
+    added = sorted({name for names in listed for name in names.split(",")} - set(OWN_CONTAINERS))
+    if added:
+        field = f"{field}, and for {', '.join(added)} in the pod template"
     if _BAD_AMOUNTS.search(refusal):
         return f"{refusal}; set requests and limits in {field}"
     return refusal

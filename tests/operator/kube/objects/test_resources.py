@@ -47,6 +47,10 @@ def test_any_large_limit_leaves_a_jobs_request(limit: str | int) -> None:
     ("refusal", "advice"),
     [
         ("failed quota: all: must specify limits.cpu for: replica", "set requests and limits in x"),
+        (
+            "must specify limits.memory for: agent,replica; requests.cpu for: agent,init",
+            "limits in x, and for agent, init in the pod template",
+        ),
         ("maximum memory usage per Container is 1Gi, but limit is 2Gi", "limits in x"),
         ('"400Mi": must be less than or equal to memory limit of 256Mi', "limits in x"),
         ("exceeded quota: all, requested: pods=1", "ResourceQuota, or lower x"),
