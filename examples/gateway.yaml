@@ -1,7 +1,8 @@
-# A cluster with TLS, and two gateways for programs that use etcd's API.
+# A cluster with two gateways for programs that use etcd's API. In a Pod that mounts the Secret team-gateway-client:
 #
-#   kubectl get secret team-gateway-client -o jsonpath='{.data.tls\.crt}' | base64 -d > tls.crt   (and so on)
-#   etcdctl --endpoints https://team-gateway.default.svc:2379 --cacert ca.crt --cert tls.crt --key tls.key put a b
+#   etcdctl --endpoints https://team-gateway:2379 --cacert ca.crt --cert tls.crt --key tls.key put a b
+#
+# For clients outside Kubernetes, see docs/how-to/gateway.md.
 apiVersion: dwcp.dev/v1alpha1
 kind: DWCPCluster
 metadata:

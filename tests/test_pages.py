@@ -32,17 +32,18 @@ NOT_RUN = {
         "make setup",  # the tests run in the environment that it creates
         "source .venv/bin/activate",
     ],
-    "how-to/kubernetes.md": [
-        "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
-    ],
     "how-to/install.md": [
+        "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
         "skopeo copy",  # needs a registry
         "kubectl apply -f dwcp-operator",  # kube/install/test_one_command.py applies this file
     ],
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
     "how-to/kubectl-plugin.md": ["pipx install"],  # needs a release
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
-    "how-to/gateway.md": ["etcdctl --endpoints https"],  # test_ipv6.py runs it with a node port
+    "how-to/gateway.md": [
+        "for file in",  # needs a Secret on Kubernetes, and test_how_to.py runs this page locally
+        "etcdctl --endpoints https",  # test_ipv6.py runs it with a node port
+    ],
 }
 
 

@@ -59,14 +59,9 @@ def test_the_commands_of_the_installation_guide_work(
 
 
 def test_the_commands_of_the_kubernetes_guide_work(
-    make: Make, image: str, tools: dict[str, str], tmp_path: Path
+    make: Make, tools: dict[str, str], tmp_path: Path
 ) -> None:
     with Page("how-to/kubernetes.md", tmp_path, tools) as page:
-        page.own = {
-            "helm install": "helm upgrade --install --reuse-values",  # the sandbox has the chart
-            "registry.example/dwcp": image.rpartition(":")[0],
-        }
-        page.run("helm install dwcp-operator")
         assert "quickstart" in page.run("kubectl apply", "kubectl wait", "kubectl get")
         page.sh("kubectl delete dwcp quickstart")
 
