@@ -217,7 +217,9 @@ def _summary_while_available(seen: Situation, down: int) -> str:
     if seen.desired.settings or (wanted or runs) != runs:
         return f"Switching to {wanted}" if wanted not in (None, runs) else "Changing settings"
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
-    return "Updating" if acts else "Healthy"
+    if acts:
+        return "Updating"
+    return "Healthy" if len(seen.good) == seen.n else f"{len(seen.good)} of {seen.n} members vote"
 
 
 def _members(count: int) -> str:
@@ -347,6 +349,8 @@ def _degraded(seen: Situation) -> Verdict:
     missing += [m.name for m in seen.observed.joining if _is_silent(seen, m)]
     if missing:
         return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
+    if absent := [name for name in seen.desired.members if name not in seen.good]:
+        return "False", Reason.ALL_READY, f"running, but not voting now: {', '.join(absent)}"
     return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
 
 

@@ -101,6 +101,14 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
     }
 
 
+def test_a_member_in_another_view_is_not_called_ready_or_healthy() -> None:
+    seen = situation(DESIRED, observed(report(), report(view=7), report(), report()), ())
+    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    assert messages["Available"].startswith("3 of 4 members vote")
+    assert messages["Degraded"] == "running, but not voting now: demo-1"
+    assert summary(seen) == "3 of 4 members vote"
+
+
 def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> None:
     full, nearly = (
         report(store=StoreView(99, data_bytes, 100, full=data_bytes > 90, compact_revision=0))
