@@ -154,7 +154,8 @@ def _of_pod(pod: Mapping[str, Any] | None, age_ms: _Age, *, running: bool) -> _O
     since = (ready or {}).get("lastTransitionTime") or metadata.get("creationTimestamp")
     since_ms = age_ms("pod", since)
     return {
-        "revision": metadata.get("annotations", {}).get(SPEC_HASH, ""),
+        # A Pod whose annotation was removed must still take part in updates.
+        "revision": metadata.get("annotations", {}).get(SPEC_HASH) or "unknown",
         "serving": serving,
         "unready_for_ms": 0 if serving else since_ms,
         "steady_for_ms": since_ms if serving else 0,

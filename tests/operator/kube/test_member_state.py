@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from dwcp_operator.kube.member_state import Ages
+from dwcp_operator.kube.member_state import Ages, _of_pod
 from support.kube.apiserver import now
 
 DAY_S = 86_400
@@ -25,3 +25,8 @@ def test_a_new_timestamp_is_new_whatever_its_clock_says(skew_s: int) -> None:
     ages = Ages()
     assert ages.age_ms("demo-0", "pod", None) == 0
     assert 0 <= ages.age_ms("demo-0", "pod", now(skew_s)) < 60_000
+
+
+def test_a_running_pod_without_its_annotation_counts_as_outdated() -> None:
+    """The planner does not restart a member whose revision is empty."""
+    assert _of_pod({"metadata": {}}, lambda *_: 0, running=True)["revision"] == "unknown"
