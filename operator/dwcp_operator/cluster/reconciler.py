@@ -331,7 +331,7 @@ class Reconciler:
         if after.summary == "Healthy" and (trouble or self._failed_rounds > 1):
             # A single failure is usually a conflict with another writer.
             after = after.model_copy(
-                update={"summary": "Repair failed" if trouble else "Repairing"}
+                update={"summary": "Action failed" if trouble else "Repairing"}
             )
         if before is not None and _without_progress(before) == _without_progress(after):
             same = _progress(before) == _progress(after)
