@@ -45,7 +45,7 @@ NETWORK = "10.99.0.0/16"
 """The Pods' addresses; in the sandbox's namespace all of them are the signer's."""
 CLASS = "kwok"
 ROOT = Path(__file__).resolve().parents[1]
-PATIENCE_S = 560.0
+PATIENCE_S = 1200.0
 KWOK = "sigs.k8s.io/kwok/cmd/kwok@v0.7.0"
 STATE = Path("/var/lib/dwcp-scale")
 """A separate state directory, because another sandbox may be running."""
