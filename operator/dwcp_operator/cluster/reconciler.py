@@ -184,7 +184,7 @@ class Reconciler:
         # since, such as a pause.
         if acts and not full:
             return await self._round(full=True)
-        self._check_requests(seen)
+        seen = await self._with_request(seen, full=full)
         paused = seen.desired.paused
         if full and not paused:
             await self._executor.round(seen, target)
@@ -262,12 +262,17 @@ class Reconciler:
         status, now = self._platform.state.status, observed_at(observed, utc_now())
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
-    def _check_requests(self, seen: Situation) -> None:
+    async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
         """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
-        if seen.begun and len(seen.good) >= quorum(seen.n):
-            ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
-            timeout_ms = self._platform.state.cluster.spec.request_timeout_ms
-            self._check.start_if_due(timeout_ms, is_urgent=ill > faulty_max(seen.n))
+        if not seen.begun or len(seen.good) < quorum(seen.n):
+            return seen
+        ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
+        timeout_ms = self._platform.state.cluster.spec.request_timeout_ms
+        self._check.start_if_due(timeout_ms, is_urgent=ill > faulty_max(seen.n))
+        if full:  # a busy operator's next round can be far away
+            await self._check.wait_for_first(BUSY_S)
+        request = self._check.result or seen.observed.request
+        return replace(seen, observed=replace(seen.observed, request=request))
 
     def _wanted(self, target: Rollout) -> Desired:
         cluster, chain = self._platform.state.cluster, self._genesis.chain

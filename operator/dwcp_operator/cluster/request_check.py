@@ -57,6 +57,11 @@ class RequestCheck:
         if time.monotonic() >= self._ended_s + pause_s:
             self._task = asyncio.create_task(self.run(request_timeout_ms, ATTEMPTS_MAX))
 
+    async def wait_for_first(self, timeout_s: float) -> None:
+        """Wait for the running check, unless an earlier one has a result."""
+        if self._task is not None and self.result is None:
+            await asyncio.wait((self._task,), timeout=timeout_s)
+
     async def close(self) -> None:
         """Cancel the running check, and forget the result. The next check is due at once."""
         if self._task is not None:

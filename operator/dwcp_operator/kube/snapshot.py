@@ -200,7 +200,8 @@ async def _unlisted(
     """
     kinds = {kind.kind: kind for kind in _LISTED}
     expected = {_key(o) for o in earlier if o["kind"] in kinds}
-    for member in subject.everyone:
+    is_new = not any(o["kind"] in (POD.kind, CLAIM.kind, CONFIG_MAP.kind) for o in listed)
+    for member in () if is_new and subject.present is None else subject.everyone:
         expected |= {(POD.kind, member), (CLAIM.kind, subject.claim(member))}
     keys = sorted(expected - set(map(_key, listed)))
     objects = await asyncio.gather(*(api.get(kinds[k], subject.namespace, n) for k, n in keys))
