@@ -163,13 +163,15 @@ class WebSocket(asyncio.Protocol):
         if self._core.state is State.OPEN:
             self._core.send_close()
         self.flush()
-        if self._transport is not None and self._core.state is not State.CONNECTING:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_S_MAX):
-                    await self._lost.wait()
-        if self._transport is not None:
-            self._transport.abort()
-            await self._lost.wait()
+        try:
+            if self._transport is not None and self._core.state is not State.CONNECTING:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(CLOSE_S_MAX):
+                        await self._lost.wait()
+        finally:  # also if the client is closed during this wait
+            if self._transport is not None:
+                self._transport.abort()
+                await self._lost.wait()
 
     def _send_heartbeat(self) -> None:
         if not self._heard:

@@ -267,3 +267,21 @@ async def test_a_bug_in_the_client_is_raised_and_not_blamed_on_the_replica() -> 
         async with asyncio.timeout(5):
             await connection.run()
     await runner.cleanup()
+
+
+def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
+    async def script(socket: web.WebSocketResponse) -> None:
+        await greet(socket)
+        await asyncio.Event().wait()  # it never answers the close frame
+
+    async def check(seen: Seen) -> None:
+        await until(lambda: seen.connection.up, what="a connection")
+        socket = seen.connection._socket
+        assert socket is not None
+        closing = asyncio.create_task(socket.close())
+        await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.wait([closing])
+        assert socket._lost.is_set()
+
+    converse(script, check)
