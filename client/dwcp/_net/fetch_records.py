@@ -28,10 +28,10 @@ _decode_records: Callable[[bytes], Records] = decoder_of(Records)
 async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
     """An HTTP session for one-off requests.
 
-    Connections aren't kept: an idle one would still be open when the caller's loop ends. Addresses
-    aren't kept: a replaced Pod has a new one under the same name.
+    Connections and addresses aren't reused: a replaced Pod has a new address under the same name.
     """
-    connector = aiohttp.TCPConnector(force_close=True, use_dns_cache=False)
+    # With `force_close`, a connection would wait for the end of TLS after the session has closed.
+    connector = aiohttp.TCPConnector(keepalive_timeout=0, use_dns_cache=False)
     try:
         async with aiohttp.ClientSession(connector=connector) as http:
             yield http
