@@ -39,7 +39,7 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "admin": {"aiohttp", "dwcp_operator"},
     "verify-chain": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
-    "top": {"dwcp_operator", "psutil", "rich"},
+    "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }
 """The packages that each command's module may load. Unlisted modules may load none."""
 

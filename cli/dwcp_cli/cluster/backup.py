@@ -30,10 +30,8 @@ from dwcp_operator.backups import encryption
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.server import serve_backup
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
-from dwcp_runtime.certificates import TlsFiles
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
@@ -294,8 +292,10 @@ def serve(
     SOURCE can also be the volume of a stopped member.
     """
     from dwcp_operator.backups.replay import assemble
+    from dwcp_operator.backups.server import serve_backup
     from dwcp_operator.backups.volumes import read_volume
     from dwcp_replica.durable.rekey import MEMBER
+    from dwcp_runtime.certificates import TlsFiles
 
     with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
         file = Path(scratch) / "backup"
