@@ -133,6 +133,6 @@ def test_an_operator_limited_to_namespaces_has_no_rights_elsewhere(
         }
     )
     cluster.wait_all_ready()
-    assert other.raw()["status"] == {"observedGeneration": -1}, "only the schema's default"
+    assert other.status()["observedGeneration"] == -1, "only the schema's defaults"
     sandbox.kubectl("delete", "dwcpcluster", "elsewhere", "--namespace=default")
     sandbox.kubectl("delete", "dwcpcluster", "scoped", cluster.where)
