@@ -205,8 +205,9 @@ class ModeAgent:
 
     def _log_change(self) -> None:
         state = self._store.modes.state
-        if state.switches != self._switches and state.last is not None:
-            self._switches = state.switches
+        # The count can also fall: a member that lost the end of its log fetches an older state.
+        logged, self._switches = self._switches, state.switches
+        if state.switches > logged and state.last is not None:
             last = state.last
             numbers = msgspec.structs.asdict(last.network)
             del numbers["stamp_ms"]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from dwcp.wire.members.modes import NetworkReport
@@ -59,6 +61,21 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
         assert 0 < switches[0]["network"]["rttUs"] < 1_000_000
         assert switches.count(switches[0]) == 4, "one decision, in the same place of the log"
         assert {m["switches"] for m in statuses} == {1}
+
+        # A member that lost the end of its log fetches a state from before the decision.
+        running = cluster.running[places[3].name].running
+        assert running is not None
+        modes = running.store.modes
+        now = modes.state
+        modes.state = msgspec.structs.replace(now, switches=0, last=None)
+        running.modes._log_change()
+        assert not running.modes._has_changed(), "or the member logs this change without end"
+        modes.state = now
+
+        turns: list[str] = []
+        asyncio.get_running_loop().call_soon(turns.append, "another task")
+        await running.engine.watch(lambda: True)
+        assert turns, "a loop around `watch` must not block the event loop"
 
 
 @pytest.mark.slow

@@ -123,12 +123,16 @@ async def _call(work: Callable[..., object], *arguments: object) -> None:
 
 async def _until(conditions: _Conditions, condition: Callable[[], bool]) -> None:
     while not condition():
-        held = asyncio.get_running_loop().create_future()
-        conditions[held] = condition
-        try:
-            await held
-        finally:
-            del conditions[held]
+        await _until_checked(conditions, condition)
+
+
+async def _until_checked(conditions: _Conditions, condition: Callable[[], bool]) -> None:
+    held = asyncio.get_running_loop().create_future()
+    conditions[held] = condition
+    try:
+        await held
+    finally:
+        del conditions[held]
 
 
 def _wake(conditions: _Conditions) -> None:
@@ -308,7 +312,12 @@ class Engine:
         await _until(self._awaited, condition)
 
     async def watch(self, condition: Callable[[], bool]) -> None:
-        """Like `until`, for long waits: checked only after ticks, executed entries and events."""
+        """Like `until`, for long waits: checked only after ticks, executed entries and events.
+
+        It waits for at least one check. So a loop whose condition stays true cannot block the
+        event loop, and with it the member's votes.
+        """
+        await _until_checked(self._watched, condition)
         await _until(self._watched, condition)
 
     def _wake_waiters(self) -> None:
