@@ -27,7 +27,7 @@ def main() -> int:
     parser.add_argument("--lie", action="append", choices=LIES)
     options = parser.parse_args()
     logging.disable(logging.WARNING)
-    print("| protocol | the leader | the lease ends after | view |\n|---|---|---|---|")
+    print("| protocol | the leader | the lease ends after | term |\n|---|---|---|---|")
     missed = False
     for protocol in options.protocol or ("pbft", "raft"):
         for lie in options.lie or LIES:

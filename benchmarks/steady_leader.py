@@ -35,10 +35,10 @@ def start(cluster: Local, mode: str, trust: str) -> None:
     spec = f"replicas: {replicas}\n  mode: {mode}\n  trust: {trust}"
     manifest.write_text(QUICKSTART.read_text().replace("replicas: 4", spec))
     cluster.start(manifest)
-    roles = {"primary", "backup"} if mode == "Internet" else {"leader", "follower"}
+    modes = {"Internet"} if mode == "Internet" else {"Datacenter", "Hybrid"}
     cluster.wait(
-        f"the roles {roles}",
-        lambda: {member["role"] for member in cluster.status()["members"]} == roles,
+        f"one of the modes {modes}",
+        lambda: {member.get("mode") for member in cluster.status()["members"]} <= modes,
         timeout_s=120,
     )
 

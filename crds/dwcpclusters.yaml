@@ -4028,7 +4028,7 @@ spec:
                 maximum: 1000
                 minimum: 10
               requestTimeout:
-                description: 'How long a request may take before members replace the primary: 100ms to
+                description: 'How long a request may take before members replace the leader: 100ms to
                   60s. It must be longer than a request takes on your network. Overloaded members wait
                   up to four times as long.'
                 type: string
@@ -6461,7 +6461,7 @@ spec:
               reason: FieldValueForbidden
           status:
             description: The observed state of the cluster. A member's report about itself may be false,
-              so epoch, view, primary and mode are shown only when f+1 verified reports agree.
+              so epoch, term, leader and mode are shown only when f+1 verified reports agree.
             type: object
             properties:
               observedGeneration:
@@ -6571,10 +6571,11 @@ spec:
                   evidence (to free its disk space), panic or equivocation. Empty if too few members know.'
                 type: string
                 maxLength: 64
-              view:
-                description: 'The current view (in Raft: the term).'
+              term:
+                description: The current term. It rises with each new leader, and starts again in each
+                  epoch.
                 type: integer
-              primary:
+              leader:
                 description: The member that leads now.
                 type: string
               ready:
@@ -6980,12 +6981,10 @@ spec:
                       description: The member's number in the epoch record.
                       type: integer
                     role:
-                      description: 'The member''s current role: primary or backup in PBFT, leader or follower
-                        in Raft.'
+                      description: The member's current role. The leader orders the writes, and the followers
+                        vote on them.
                       type: string
                       enum:
-                      - primary
-                      - backup
                       - leader
                       - follower
                       - waiting
@@ -7027,11 +7026,11 @@ spec:
                     lag:
                       description: Number of final log entries that the member lacks, as f+1 members report.
                       type: integer
-                    view:
-                      description: 'The member''s view (in Raft: the term).'
+                    term:
+                      description: The member's term.
                       type: integer
-                    viewReason:
-                      description: Why the leader changed when this view began, according to this member.
+                    termReason:
+                      description: Why the leader changed when this term began, according to this member.
                         Empty if the member has not seen the change.
                       type: string
                       maxLength: 64
@@ -7171,14 +7170,14 @@ spec:
       type: integer
       jsonPath: .status.epoch
       description: The current epoch
-    - name: View
+    - name: Term
       type: integer
-      jsonPath: .status.view
-      description: The current view
-    - name: Primary
+      jsonPath: .status.term
+      description: The current term
+    - name: Leader
       type: string
-      jsonPath: .status.primary
-      description: The member that leads the view
+      jsonPath: .status.leader
+      description: The member that leads now
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp

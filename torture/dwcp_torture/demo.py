@@ -1,8 +1,8 @@
 """The demo: of four local members, one is killed and one lies. Every claim is checked.
 
 The demo writes and reads all the time through the verifying client. It notes what was acknowledged,
-kills the primary, waits for the new view, checks every acknowledged write, waits for the killed
-member to catch up, makes the next primary lie, hands it the lead, and checks again. A step that
+kills the leader, waits for the new term, checks every acknowledged write, waits for the killed
+member to catch up, makes the next leader lie, hands it the lead, and checks again. A step that
 fails or times out raises DemoFailedError.
 """
 
@@ -167,7 +167,7 @@ class DemoCluster:
     def up(self, file: Path) -> None:
         """Start the cluster of a manifest. Raises LocalError, ManifestError, NoFreePortsError."""
         manifest = load_manifest(file)
-        # Always PBFT: an automatic switch to Raft would end the views that the demo shows.
+        # Always PBFT: an automatic switch to Raft would end the terms that the demo shows.
         spec = manifest.spec.model_copy(update={"mode": "Internet"})
         layout, lock = prepare(self.root, manifest.model_copy(update={"spec": spec}))
         self._supervisor = control.start_detached(layout, lock, allow_strategies=True)
@@ -249,27 +249,27 @@ class Steps:
 
         await wait_for(f"{count} acknowledged writes", once)
 
-    async def _wait_for_new_view(self, old: ClusterStatus, killed_at: float) -> ClusterStatus:
+    async def _wait_for_new_term(self, old: ClusterStatus, killed_at: float) -> ClusterStatus:
         async def once() -> ClusterStatus | None:
             now = await self.cluster.status()
-            moved = now.view is not None and now.view > (old.view or 0)
-            return now if moved and now.primary != old.primary else None
+            moved = now.term is not None and now.term > (old.term or 0)
+            return now if moved and now.leader != old.leader else None
 
-        status = await wait_for("a new view with another primary", once)
+        status = await wait_for("a new term with another leader", once)
         await self._wait_for_writes(50, killed_at)
         return status
 
-    async def kill_the_primary(self) -> str:
-        """Kill the primary. Check that another member leads, and that no write is lost."""
+    async def kill_the_leader(self) -> str:
+        """Kill the leader. Check that another member leads, and that no write is lost."""
         old = await self.cluster.status()
-        killed, at = str(old.primary), time.monotonic()
+        killed, at = str(old.leader), time.monotonic()
         pid = self.cluster.stop_member(killed, signal.SIGKILL)
-        new = await self._wait_for_new_view(old, at)
+        new = await self._wait_for_new_term(old, at)
         pause_ms = self.load.longest_pause_ms(at)
-        self.report("primary killed", f"{killed} (SIGKILL, pid {pid}) in view {old.view}")
+        self.report("leader killed", f"{killed} (SIGKILL, pid {pid}) in term {old.term}")
         self.report(
-            "view change",
-            f"view {new.view}, primary {new.primary}; longest pause {pause_ms} ms",
+            "leader change",
+            f"term {new.term}, leader {new.leader}; longest pause {pause_ms} ms",
         )
         checked = await self.load.check_all()
         self.report("nothing lost", f"{checked} acknowledged writes read back")
@@ -295,30 +295,30 @@ class Steps:
         index = await wait_for(f"{name} caught up", once)
         self.report("catch-up", f"{name} restarted by the supervisor; all members at entry {index}")
 
-    async def let_the_next_primary_lie(self) -> str:
-        """Let the next primary lie. Check that it is convicted, and that no read is wrong."""
+    async def let_the_next_leader_lie(self) -> str:
+        """Let the next leader lie. Check that it is convicted, and that no read is wrong."""
         status = await self.cluster.status()
         names = [m.name for m in status.members]
-        primary = str(status.primary)
-        liar = names[(names.index(primary) + 1) % len(names)]
+        leader = str(status.leader)
+        liar = names[(names.index(leader) + 1) % len(names)]
         self.cluster.lie(liar)
         await self._wait_for_restart(liar, self.cluster.stop_member(liar, signal.SIGTERM))
         # Once it leads, the liar is replaced within seconds, maybe before the client reconnects.
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
         before = await self.cluster.status()
         reads, at = self.load.reads, time.monotonic()
-        pid = self.cluster.stop_member(str(before.primary), signal.SIGTERM)
+        pid = self.cluster.stop_member(str(before.leader), signal.SIGTERM)
         await self._wait_for_writes(50, at)
         pause_ms = self.load.longest_pause_ms(at)
-        self.report("hand-over", f"{before.primary} (SIGTERM) to {liar}; pause {pause_ms} ms")
+        self.report("hand-over", f"{before.leader} (SIGTERM) to {liar}; pause {pause_ms} ms")
         evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
         after = await wait_for(f"{liar} no longer leads", lambda: self._led_by_another(liar))
         await self._wait_for_writes(50, time.monotonic())
-        await self._wait_for_restart(str(before.primary), pid)
+        await self._wait_for_restart(str(before.leader), pid)
         checked = await self.load.check_all()
         self.report("liar leads, lies", f"{liar} is replaced; proof: {evidence}")
-        where = f"epoch {after.epoch}, view {after.view}"
-        self.report("liar deposed", f"{where}, primary {after.primary}")
+        where = f"epoch {after.epoch}, term {after.term}"
+        self.report("liar deposed", f"{where}, leader {after.leader}")
         self.report("liar caught", f"the client got answers of {liar} that f+1 others contradict")
         self.report(
             "nobody deceived",
@@ -333,7 +333,7 @@ class Steps:
             return None
         for proof in await self.cluster.proofs():
             if proof["member"] == liar:
-                return f"{proof['kind']} (view {proof['view']}, index {proof['index']})"
+                return f"{proof['kind']} (term {proof['term']}, index {proof['index']})"
         return None
 
     async def _seen_by_client(self, liar: str) -> bool | None:
@@ -341,7 +341,7 @@ class Steps:
 
     async def _led_by_another(self, liar: str) -> ClusterStatus | None:
         status = await self.cluster.status()
-        return status if status.primary not in (None, liar) else None
+        return status if status.leader not in (None, liar) else None
 
 
 def run_demo(cluster: DemoCluster, file: Path, report: Callable[[str, str], None]) -> None:
@@ -356,9 +356,9 @@ async def _run_steps(cluster: DemoCluster, report: Callable[[str, str], None]) -
         steps = Steps(cluster, load, report)
         async with load.running():
             await steps.write_and_read()
-            killed = await steps.kill_the_primary()
+            killed = await steps.kill_the_leader()
         await steps.wait_for_catch_up(killed)
         async with load.running():
-            liar = await steps.let_the_next_primary_lie()
+            liar = await steps.let_the_next_leader_lie()
         if others := set(client.liars) - {liar}:
             raise DemoFailedError(f"honest members were called liars: {', '.join(sorted(others))}")

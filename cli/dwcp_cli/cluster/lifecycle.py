@@ -365,7 +365,7 @@ def _open_layout(data_dir: Path) -> Layout:
 def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """Show the cluster and every member.
 
-    View, primary and mode are shown if f+1 members' signed reports agree on them. The supervisor
+    Term, leader and mode are shown if f+1 members' signed reports agree on them. The supervisor
     asks the members all the time. If it doesn't run, this command asks them itself.
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
@@ -412,7 +412,7 @@ def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
 
 
 def _print_status(tree: Mapping[str, Any]) -> None:
-    shown = {k: tree.get(k) for k in ("mode", "epoch", "view", "primary")}
+    shown = {k: tree.get(k) for k in ("mode", "epoch", "term", "leader")}
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())
     click.echo(f"{tree['namespace']}/{tree['cluster']}  {where}\n")
     click.echo(_members_table(tree["members"]) + "\n")
@@ -423,7 +423,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         if skew_s := member.get("clockSkewSeconds"):
             way = "ahead of" if skew_s > 0 else "behind"
             click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
-    if reasons := _describe_view_reasons(tree):
+    if reasons := _describe_term_reasons(tree):
         click.echo(f"why the leader last changed: {reasons}")
     if disks := [_describe_disk(m["name"], m["disk"]) for m in tree["members"] if m.get("disk")]:
         click.echo("\n".join(disks))
@@ -440,12 +440,12 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     click.echo(table(None, rows), nl=bool(rows))
 
 
-def _describe_view_reasons(tree: Mapping[str, Any]) -> str:
+def _describe_term_reasons(tree: Mapping[str, Any]) -> str:
     """Each reason with the members that give it, because they can differ, and one may lie."""
     names: dict[str, list[str]] = {}
     for member in tree["members"]:
-        if member.get("viewReason") and member.get("view") == tree.get("view"):
-            names.setdefault(member["viewReason"], []).append(member["name"])
+        if member.get("termReason") and member.get("term") == tree.get("term"):
+            names.setdefault(member["termReason"], []).append(member["name"])
     return "; ".join(f"{reason} (from {', '.join(who)})" for reason, who in names.items())
 
 

@@ -127,7 +127,7 @@ def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: fl
 def restart(data_dir: Path, timeout_s: float) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 
-    Restarts one member at a time, and only while the others have a quorum. The primary is last, and
+    Restarts one member at a time, and only while the others have a quorum. The leader is last, and
     hands over before it stops. The supervisor and the gateway restart too, if they run another
     version.
     """
@@ -135,7 +135,7 @@ def restart(data_dir: Path, timeout_s: float) -> None:
 
     with local_cluster(data_dir) as layout:
         status = upgrade.restart(layout, timeout_s, say)
-    show(status.manifest(), f"All {status.replicas} members were restarted; view {status.view}.")
+    show(status.manifest(), f"All {status.replicas} members were restarted; term {status.term}.")
 
 
 def _change_members(

@@ -68,8 +68,8 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
 
 def _show(proofs: list[dict[str, Any]]) -> None:
     lines = [
-        f"{proof['signer']}: {proof['kind']} in epoch {proof['epoch']}, view "
-        f"{proof['view']} at index {proof['index']}; verified"
+        f"{proof['signer']}: {proof['kind']} in epoch {proof['epoch']}, term "
+        f"{proof['term']} at index {proof['index']}; verified"
         for proof in proofs
     ]
     show(proofs, "\n".join(lines) or "no member is proven to have lied")

@@ -177,8 +177,8 @@ class Top(App[None]):
             (f"{status['namespace']}/{status['cluster']}", "bold"),
             f"  {cell_text(status.get('summary') or '')}\n"
             f"{cell_text(status.get('modeReason') or '')}\n"
-            f"epoch {status.get('epoch')}, view {status.get('view')}, led by "
-            f"{status.get('primary') or 'nobody'}\n{cell_text('; '.join(problems))}",
+            f"epoch {status.get('epoch')}, term {status.get('term')}, led by "
+            f"{status.get('leader') or 'nobody'}\n{cell_text('; '.join(problems))}",
         )
         self.query_one("#summary", Static).update(summary)
         table = self.query_one("#members", DataTable)

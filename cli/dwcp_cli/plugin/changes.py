@@ -114,22 +114,22 @@ def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
 
 
 def request_hand_over(cluster: KubeCluster) -> Outcome:
-    """Ask the operator to end the current view. Raises KubeError."""
+    """Ask the operator to end the current term. Raises KubeError."""
     _require_running(cluster)
     before = cluster.raw.get("status", {})
     if len(_members(cluster.raw)) == 1:
         raise KubeError(EXIT_REFUSED, "no other member can take over")
-    if "primary" not in before:
+    if "leader" not in before:
         raise KubeError(EXIT_REFUSED, "the members have no leader now: try again in a moment")
-    cluster.patch({"metadata": {"annotations": {HAND_OVER: _view(before)}}})
+    cluster.patch({"metadata": {"annotations": {HAND_OVER: _term(before)}}})
 
     def outcome(raw: Object) -> str | None:
         status = raw["status"]
-        if "primary" not in status or _view(status) == _view(before) or not _is_settled(raw):
+        if "leader" not in status or _term(status) == _term(before) or not _is_settled(raw):
             return None
-        if status["primary"] == before["primary"]:
-            raise KubeError(EXIT_REFUSED, f"{before['primary']} leads the new view, too: try again")
-        return f"{status['primary']} leads now, instead of {before['primary']}."
+        if status["leader"] == before["leader"]:
+            raise KubeError(EXIT_REFUSED, f"{before['leader']} leads the new term, too: try again")
+        return f"{status['leader']} leads now, instead of {before['leader']}."
 
     return outcome
 
@@ -214,8 +214,8 @@ def _members(raw: Object) -> list[str]:
     return list(raw.get("status", {}).get("membership", {}).get("names", []))
 
 
-def _view(status: Object) -> str:
-    return f"{status.get('epoch')}/{status.get('view')}"
+def _term(status: Object) -> str:
+    return f"{status.get('epoch')}/{status.get('term')}"
 
 
 def _is_settled(raw: Object) -> bool:

@@ -35,7 +35,7 @@ async def ask_speed(status: dict[str, Any], reachable: Callable[[str], str]) -> 
 
     `reachable` gives the URL at which this machine reaches a member's endpoint.
     """
-    leader = next((m for m in status["members"] if m["name"] == status.get("primary")), None)
+    leader = next((m for m in status["members"] if m["name"] == status.get("leader")), None)
     if leader is None:
         return None
     url = f"{reachable(leader['endpoint'])}/dwcp/v1/status"

@@ -73,7 +73,7 @@ def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
     tree = {
         "cluster": resource["metadata"]["name"],
         "namespace": resource["metadata"]["namespace"],
-        **{k: status.get(k) for k in ("mode", "epoch", "view", "primary")},
+        **{k: status.get(k) for k in ("mode", "epoch", "term", "leader")},
         **status,
         "conditions": status.get("conditions", []),
         "members": members,

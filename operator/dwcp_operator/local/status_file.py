@@ -27,7 +27,7 @@ def status_tree(
     return {
         "cluster": file.name,
         "namespace": file.namespace,
-        **{k: tree.get(k) for k in ("mode", "epoch", "view", "primary")},
+        **{k: tree.get(k) for k in ("mode", "epoch", "term", "leader")},
         **tree,
         "supervised": supervised,
         "learners": [member.name for member in file.members if member.name not in names],

@@ -111,7 +111,7 @@ def _evidence(reports: Mapping[str, Report], enough: int) -> tuple[dict[str, str
             # Count each witness once, or one liar could repeat a claim f+1 times.
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
-            place.setdefault(key, f"view {seen.view}, index {seen.index}")
+            place.setdefault(key, f"term {seen.view}, index {seen.index}")
     proven, claimed = {}, []
     for key, names in sorted(witnesses.items()):
         member, kind = key

@@ -218,7 +218,7 @@ class ClusterSpec(Model):
     ] = 100
     """Number of log entries between two checkpoints."""
     request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = "2s"
-    """How long a request may take before members replace the primary: 100ms to 60s. It must be
+    """How long a request may take before members replace the leader: 100ms to 60s. It must be
     longer than a request takes on your network. Overloaded members wait up to four times as
     long."""
     fast_reads: bool = False
@@ -316,8 +316,8 @@ class MemberStatus(Model):
     """The member's name. Names are never reused."""
     id: int
     """The member's number in the epoch record."""
-    role: Literal["primary", "backup", "leader", "follower", "waiting", "stopped", "unknown"]
-    """The member's current role: primary or backup in PBFT, leader or follower in Raft."""
+    role: Literal["leader", "follower", "waiting", "stopped", "unknown"]
+    """The member's current role. The leader orders the writes, and the followers vote on them."""
     mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
     """The mode that the member reports."""
     endpoint: str
@@ -338,10 +338,10 @@ class MemberStatus(Model):
     """The last log entry that the member has executed."""
     lag: int | None = None
     """Number of final log entries that the member lacks, as f+1 members report."""
-    view: int | None = None
-    """The member's view (in Raft: the term)."""
-    view_reason: Annotated[str, Field(max_length=64)] | None = None
-    """Why the leader changed when this view began, according to this member. Empty if the member
+    term: int | None = None
+    """The member's term."""
+    term_reason: Annotated[str, Field(max_length=64)] | None = None
+    """Why the leader changed when this term began, according to this member. Empty if the member
     has not seen the change."""
     disk: DiskStatus | None = None
     """The member's size on disk, and its free space."""
@@ -429,7 +429,7 @@ class AdminKeyStatus(Model):
 
 class ClusterStatus(Model):
     """The observed state of the cluster. A member's report about itself may be false, so epoch,
-    view, primary and mode are shown only when f+1 verified reports agree."""
+    term, leader and mode are shown only when f+1 verified reports agree."""
 
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on; -1 before it has."""
@@ -449,9 +449,9 @@ class ClusterStatus(Model):
     epoch_reason: Annotated[str, Field(max_length=64)] | None = None
     """Why the epoch before ended: switch (of the protocol, members or settings), evidence (to free
     its disk space), panic or equivocation. Empty if too few members know."""
-    view: int | None = None
-    """The current view (in Raft: the term)."""
-    primary: str | None = None
+    term: int | None = None
+    """The current term. It rises with each new leader, and starts again in each epoch."""
+    leader: str | None = None
     """The member that leads now."""
     ready: str = "0/0"
     """Ready members out of all members, such as 4/4."""

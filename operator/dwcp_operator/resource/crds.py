@@ -33,8 +33,8 @@ PRINTER_COLUMNS: Final = (
     ("Status", "string", ".status.summary", "Health in a few words"),
     ("Mode", "string", ".status.mode", "The current mode"),
     ("Epoch", "integer", ".status.epoch", "The current epoch"),
-    ("View", "integer", ".status.view", "The current view"),
-    ("Primary", "string", ".status.primary", "The member that leads the view"),
+    ("Term", "integer", ".status.term", "The current term"),
+    ("Leader", "string", ".status.leader", "The member that leads now"),
     ("Age", "date", ".metadata.creationTimestamp", "Time since the cluster was created"),
     ("Mode reason", "string", ".status.modeReason", "Why this mode is active"),
 )

@@ -67,8 +67,8 @@ def cluster_status(
         last_switch=None if agreed.switch is None else switch_status(agreed.switch),
         epoch=agreed.epoch,
         epoch_reason=agreed.epoch_reason,
-        view=agreed.view,
-        primary=agreed.primary,
+        term=agreed.view,
+        leader=agreed.primary,
         ready=f"{ready}/{seen.n}",
         ready_replicas=ready,
         replicas=len([m for m in members if m.role != "stopped"]),
@@ -117,13 +117,6 @@ def _mode(mode: str | None) -> Mode | None:
             return None
 
 
-def _role(mode: str | None, *, leads: bool) -> Literal["primary", "backup", "leader", "follower"]:
-    """The member's role, in the protocol's own terms."""
-    if mode in ("Datacenter", "Hybrid"):
-        return "leader" if leads else "follower"
-    return "primary" if leads else "backup"
-
-
 def available_reason(status: ClusterStatus | None) -> str | None:
     """The reason of the condition Available, or None if there is none."""
     shown = status.conditions if status is not None else ()
@@ -160,11 +153,10 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
             zone=member.zone,
             revision=revision,
         )
-    role = _role(report.mode, leads=seen.agreed.primary == member.name)
     return MemberStatus(
         name=member.name,
         id=number,
-        role=role,
+        role="leader" if seen.agreed.primary == member.name else "follower",
         mode=_mode(report.mode),
         endpoint=member.endpoint,
         ready=member.ready,
@@ -174,8 +166,8 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         suspicion=seen.agreed.suspected.get(member.name),
         applied_index=report.applied_index,
         lag=max(0, seen.agreed.final_index - report.applied_index),
-        view=report.view,
-        view_reason=report.view_reason,
+        term=report.view,
+        term_reason=report.view_reason,
         disk=None if report.disk is None else _disk(report.disk),
         last_seen=report.seen_at,
         node=member.node,

@@ -248,7 +248,7 @@ def _available(seen: Situation) -> Verdict:
     if not seen.begun:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
     if seen.agreed.view is not None and len(seen.good) >= need:
-        return _accepts_writes(seen, f"{votes} in view {seen.agreed.view}")
+        return _accepts_writes(seen, f"{votes} in term {seen.agreed.view}")
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
     if seen.planned is Reason.STARTING_MEMBERS:

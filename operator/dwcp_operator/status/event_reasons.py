@@ -49,7 +49,7 @@ class EventReason(StrEnum):
     VOLUMES_ADOPTED = "VolumesAdopted"
     GENESIS_ADOPTED = "GenesisAdopted"
     GENESIS_PUBLISHED = "GenesisPublished"
-    VIEW_CHANGED = "ViewChanged"
+    LEADER_CHANGED = "LeaderChanged"
     EPOCH_REFRESHED = "EpochRefreshed"
     MODE_DECIDED = "ModeDecided"
     MODE_SWITCHED = "ModeSwitched"

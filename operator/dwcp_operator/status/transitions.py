@@ -39,8 +39,9 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
     if after.epoch_reason == "evidence" and known != (after.epoch, after.epoch_reason):
         note = f"epoch {after.epoch} began, so that the members can delete old evidence"
         yield Transition(EventReason.EPOCH_REFRESHED, note)
-    if after.view is not None and (before is None or before.view != after.view):
-        yield Transition(EventReason.VIEW_CHANGED, f"view {after.view}, primary {after.primary}")
+    led = None if before is None else (before.term, before.leader)
+    if after.term is not None and led != (after.term, after.leader):
+        yield Transition(EventReason.LEADER_CHANGED, f"{after.leader} leads in term {after.term}")
     yield from _modes(before, after)
     yield from _upgrade(before, after)
     old = {c.type: c for c in before.conditions} if before is not None else {}

@@ -78,11 +78,11 @@ class ReplicaMetrics:
             "clock_skew_seconds",
             "How far this replica's wall clock is ahead of those of most members. NaN if unknown.",
         )
-        self.view = self._gauge("view", "View of the epoch.")
+        self.view = self._gauge("term", "The current term. It starts again in each epoch.")
         self.view_active = self._gauge(
-            "view_active", "1 while this replica takes part in its view."
+            "term_active", "1 while this replica takes part in its term."
         )
-        self.is_primary = self._gauge("is_primary", "1 while this replica leads its view.")
+        self.is_primary = self._gauge("is_leader", "1 while this replica leads.")
         self.last_index = self._gauge("last_index", "Highest log index held.")
         self.prepared_index = self._gauge("prepared_index", "Highest prepared log index.")
         self.final_index = self._gauge("final_index", "Highest final log index.")
@@ -122,10 +122,10 @@ class ReplicaMetrics:
             "Unexpected exceptions in the store or in a document. Their operations were undone.",
         )
         self.view_changes = self._counter(
-            "view_changes", "Views this replica asked or voted for, by reason.", ("reason",)
+            "elections", "New terms that this replica asked or voted for, by reason.", ("reason",)
         )
         self.leader_changes = self._counter(
-            "leader_changes", "New terms, views and epochs, by reason.", ("reason",)
+            "leader_changes", "New terms and epochs, by reason.", ("reason",)
         )
         self.delay = self._gauge(
             "process_delay_seconds",
@@ -148,7 +148,7 @@ class ReplicaMetrics:
         self.unchecked_bytes = self._gauge(
             "unchecked_bytes",
             "Bytes of members' messages that wait: to be processed (inbox), or for the epoch, "
-            "view or certificate that they need (engine), or to be applied (documents).",
+            "term or certificate that they need (engine), or to be applied (documents).",
             ("where",),
         )
         self.state_diverged = self._gauge(
@@ -191,7 +191,7 @@ class ReplicaMetrics:
                 "peer_silence_seconds", "Time since a member's last message.", ("peer",)
             ),
             "lag": self._gauge("peer_lag", "Final entries that a member lacks.", ("peer",)),
-            "view": self._gauge("peer_view", "The view that a member reports.", ("peer",)),
+            "view": self._gauge("peer_term", "The term that a member reports.", ("peer",)),
         }
         self._suspected = self._gauge(
             "peer_suspected",

@@ -126,7 +126,7 @@ def _verify_proof(chain: RecordChain, encoded: object, shown: object) -> Proof |
         "signer": signer_name(record.members[number], chain.current),
         "kind": kind_of(proof),
         "epoch": record.epoch,
-        "view": proof.first.term,
+        "term": proof.first.term,
         "index": proof.first.index,
         "proof": str(encoded),
         "record": base64.b64encode(msgspec.msgpack.encode(record)).decode(),

@@ -60,7 +60,7 @@ def illness(
         return f"halted: {status.halted}"
     patience_ms = PATIENCE_TIMEOUTS * status.record.parameters.request_timeout_ms
     if unable_ms is not None and unable_ms > patience_ms:
-        what = f"an epoch after {status.epoch}" if status.sealed else "a view that works"
+        what = f"an epoch after {status.epoch}" if status.sealed else "a leader that works"
         return f"without {what} for {unable_ms / 1000:.1f} s"
     waited_ms = 0 if status.waits_since_ms is None else now_ms - status.waits_since_ms
     stalled_ms = waited_ms if commit_age_ms is None else min(waited_ms, commit_age_ms)

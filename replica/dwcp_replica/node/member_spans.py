@@ -61,7 +61,7 @@ class MemberSpans:
         for outcome in outcomes:
             note = self._notes.pop((outcome.client, outcome.request), None)
             if note is not None:
-                self._record(*note, outcome.index, {"dwcp.protocol": protocol, "dwcp.view": view})
+                self._record(*note, outcome.index, {"dwcp.protocol": protocol, "dwcp.term": view})
 
     def _record(
         self, traceparent: str, start_ns: int, index: int, attributes: dict[str, str | int]

@@ -21,8 +21,8 @@ HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: dem
 STATUS = {
     "mode": "Internet",
     "epoch": 0,
-    "view": 7,
-    "primary": "demo-2",
+    "term": 7,
+    "leader": "demo-2",
     "lastSwitch": {
         "before": "Datacenter",
         "after": "Internet",
@@ -30,7 +30,7 @@ STATUS = {
         "index": 70,
         "roundTripUs": 120_000,
     },
-    "members": [{"name": "demo-0", "role": "backup"}],
+    "members": [{"name": "demo-0", "role": "follower"}],
     "conditions": [{"type": "Available", "status": "True", "reason": "Any", "message": "4 of 4"}],
 }
 
@@ -118,7 +118,7 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
     command = [sys.executable, "-c", LOADED, "status", "--data", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "prod/demo  mode Internet  epoch 0  view 7  primary demo-2" in done.stdout
+    assert "prod/demo  mode Internet  epoch 0  term 7  leader demo-2" in done.stdout
     assert "Datacenter to Internet at index 70 (network): round trip 120.00 ms" in done.stdout
 
 
@@ -136,8 +136,8 @@ INTERRUPTIBLE = "import signal; signal.signal(signal.SIGINT, signal.default_int_
 
 
 def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
-    def publish(view: int) -> None:
-        tree = {"cluster": "demo", **STATUS, "view": view}
+    def publish(term: int) -> None:
+        tree = {"cluster": "demo", **STATUS, "term": term}
         (tmp_path / "next").write_text(json.dumps(tree))
         (tmp_path / "next").replace(tmp_path / "status.json")
 
@@ -149,9 +149,9 @@ def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
         assert watch.stdout is not None
         try:
-            assert json.loads(watch.stdout.readline())["view"] == 7
+            assert json.loads(watch.stdout.readline())["term"] == 7
             publish(8)
-            assert json.loads(watch.stdout.readline())["view"] == 8
+            assert json.loads(watch.stdout.readline())["term"] == 8
             watch.send_signal(signal.SIGINT)
             assert (watch.wait(30), watch.stdout.read()) == (0, b"")
         finally:

@@ -73,7 +73,7 @@ def loaded(cluster: Local, prefix: str = "k") -> Iterator[Load]:
     asyncio.run(load.check())
 
 
-def test_members_restart_one_at_a_time_and_the_primary_last(shared: Local) -> None:
+def test_members_restart_one_at_a_time_and_the_leader_last(shared: Local) -> None:
     earlier = len(shared.log())
     shared.here("put", "restarted", "blue")
     before, status = shared.pids(), shared.status()
@@ -85,13 +85,13 @@ def test_members_restart_one_at_a_time_and_the_primary_last(shared: Local) -> No
     events = [line.split(" ", 1)[1] for line in log]
     order = re.findall(r"(\S+) is restarted: .*; (\S+) leads", "\n".join(log))
     assert sorted(member for member, _ in order) == sorted(before), "\n".join(log)
-    # On a busy machine, the primary can also change by itself.
-    assert all(member != primary for member, primary in order[:-1]), "the primary is last"
+    # On a busy machine, the leader can also change by itself.
+    assert all(member != leader for member, leader in order[:-1]), "the leader is last"
     steps = [line for line in events if "is restarted" in line or "started (pid" in line]
     rolled = steps[-8:]
     assert ["is restarted" in line for line in rolled] == [True, False] * 4, "one at a time"
     assert "blue" in shared.here("get", "restarted")
-    shared.wait("a later view", lambda: (shared.status()["view"] or 0) > status["view"])
+    shared.wait("a later term", lambda: (shared.status()["term"] or 0) > status["term"])
 
 
 def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Local) -> None:

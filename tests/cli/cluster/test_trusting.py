@@ -32,7 +32,7 @@ async def under_load(cluster: Local) -> None:
         load = Steady(client, 8, "trusting", REST_S)
         load.begin()
         status = await asyncio.to_thread(cluster.status)
-        pid = next(m["pid"] for m in status["members"] if m["name"] == status["primary"])
+        pid = next(m["pid"] for m in status["members"] if m["name"] == status["leader"])
         answered = load.operations
         os.kill(pid, signal.SIGKILL)
         await asyncio.to_thread(cluster.ok, "put", "still", "writing")

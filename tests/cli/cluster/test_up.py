@@ -50,11 +50,11 @@ def assert_change_is_refused(cluster: Local, tmp_path: Path) -> None:
 
 def test_status_shows_every_member(shared: Local) -> None:
     tree = json.loads(shared.ok("status", "-o", "json"))
-    assert {"cluster", "mode", "epoch", "view", "primary", "conditions", "members"} <= tree.keys()
+    assert {"cluster", "mode", "epoch", "term", "leader", "conditions", "members"} <= tree.keys()
     assert (tree["cluster"], tree["mode"]) == ("quickstart", "Internet")
-    assert tree["primary"] in {m["name"] for m in tree["members"]}
+    assert tree["leader"] in {m["name"] for m in tree["members"]}
     assert all(m.keys() >= MEMBER_KEYS and m["ready"] for m in tree["members"])
-    assert [m["role"] for m in tree["members"]].count("primary") == 1
+    assert [m["role"] for m in tree["members"]].count("leader") == 1
     headings, *rows = shared.here("status").split("\n\n")[1].splitlines()
     assert [row.split()[0] for row in rows] == shared.names()
     assert {row.index("https://") for row in rows} == {headings.index("ENDPOINT")}

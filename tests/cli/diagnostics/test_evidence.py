@@ -71,7 +71,7 @@ def test_a_proof_is_verified_without_a_cluster(tmp_path: Path) -> None:
     proof = Equivocation(header("a", SIGNERS[0]), header("b", SIGNERS[0]))
     result = run(tmp_path, [exported(proof, "court-0")])
     assert result.exit_code == 0, result.output
-    assert result.output == "court-0: equivocation in epoch 0, view 1 at index 1; verified\n"
+    assert result.output == "court-0: equivocation in epoch 0, term 1 at index 1; verified\n"
     as_json = json.loads(run(tmp_path, [exported(proof, "court-0")], "-o", "json").output)
     assert as_json[0]["member"] == "court-0"
 
@@ -140,7 +140,7 @@ def test_a_proof_of_a_later_epoch_is_verified_with_that_epochs_record(
     certified = successor(GENESIS, 2)
     result = verify_later_lie(tmp_path, certified, stored=stored)
     assert result.exit_code == 0, result.output
-    assert result.stdout == "court-2: equivocation in epoch 1, view 1 at index 1; verified\n"
+    assert result.stdout == "court-2: equivocation in epoch 1, term 1 at index 1; verified\n"
     assert "pass an anchor" in result.stderr
     anchor = sign_anchor(GENESIS, certified.record, ADMIN)
     (tmp_path / "anchor.json").write_bytes(msgspec.json.encode(anchor))

@@ -21,8 +21,8 @@ STATUS = {
     "summary": "1 member down",
     "modeReason": "Datacenter: 0.4 ms to a quorum, below 4 ms",
     "epoch": 1,
-    "view": 3,
-    "primary": None,
+    "term": 3,
+    "leader": None,
     "conditions": [{"type": "Degraded", "status": "True", "message": "not ready: demo-1"}],
     "members": [
         {"name": "demo-0", "role": "leader", "ready": True, "healthy": True, "lag": 0},
@@ -92,7 +92,7 @@ async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes
 
     async with await asyncio.start_server(liar, "127.0.0.1", 0) as server:
         endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        status = {"primary": "demo-0", "members": [{"name": "demo-0", "endpoint": endpoint}]}
+        status = {"leader": "demo-0", "members": [{"name": "demo-0", "endpoint": endpoint}]}
         assert await ask_speed(status, str) is None
     assert len(requests) == 1
 

@@ -128,20 +128,20 @@ def test_a_request_that_cannot_work_changes_nothing(
 
 
 def test_status_shows_suspicions_and_the_last_mode_switch(kubernetes: Kubernetes) -> None:
-    member = {"name": "demo-0", "suspicion": "silent", "view": 7, "viewReason": "timeout"}
+    member = {"name": "demo-0", "suspicion": "silent", "term": 7, "termReason": "timeout"}
     switch = {"before": "Datacenter", "after": "Internet", "reason": "network", "index": 70}
     switch |= {"roundTripUs": 120_000, "ofANewerOperator": 1}
-    known = {"mode": "Internet", "epoch": 0, "view": 7, "primary": "demo-2"}
+    known = {"mode": "Internet", "epoch": 0, "term": 7, "leader": "demo-2"}
     raw = demo(**known, members=[member], lastSwitch=switch, conditions=[AVAILABLE])
     kubernetes.answers["get"] = [(0, raw)]
     result = kubernetes.run("status demo")
     assert result.exit_code == 0, result.output
-    assert "shop/demo  mode Internet  epoch 0  view 7  primary demo-2" in result.stdout
+    assert "shop/demo  mode Internet  epoch 0  term 7  leader demo-2" in result.stdout
     assert "demo-0: suspicion: silent" in result.stdout
     assert "why the leader last changed: timeout (from demo-0)" in result.stdout
     assert "Datacenter to Internet at index 70 (network): round trip 120.00 ms" in result.stdout
     tree = json.loads(kubernetes.run("status demo -o json").stdout)
-    assert (tree["cluster"], tree["view"], tree["members"][0]["pid"]) == ("demo", 7, None)
+    assert (tree["cluster"], tree["term"], tree["members"][0]["pid"]) == ("demo", 7, None)
 
 
 def test_replace_keeps_a_request_that_somebody_made_meanwhile(kubernetes: Kubernetes) -> None:
@@ -194,7 +194,7 @@ def test_a_long_line_of_a_log_is_cut(kubernetes: Kubernetes) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_no_signal_leaves_the_proxy_behind(kubernetes: Kubernetes, number: int) -> None:
-    kubernetes.answers["GET demo"] = [(200, demo(primary="later"))]
+    kubernetes.answers["GET demo"] = [(200, demo(leader="later"))]
     kubernetes.save()
     start = "import signal, sys; signal.signal(2, signal.default_int_handler); "
     start += "sys.argv[0] = 'kubectl-dwcp'; import dwcp_cli; dwcp_cli.main()"

@@ -65,8 +65,8 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
     if program == SLOW_TO_RECONNECT:  # `make test` must pass on a busy machine
         assert time.monotonic() - began < 60
     for shown in (
-        "primary killed",
-        "view change",
+        "leader killed",
+        "leader change",
         "nothing lost",
         "catch-up",
         "liar leads, lies",

@@ -35,8 +35,8 @@ def test_the_leader_of_three_is_killed_and_nothing_is_lost(cluster: Cluster) -> 
     status = cluster.status()
     assert (status["mode"], status["ready"]) == ("Datacenter", "3/3")
     with Load(cluster) as load:
-        replica(cluster.namespace, status["primary"]).kill()
-        cluster.sandbox.wait_until(lambda: cluster.lead_changed(status["view"]), 30)
+        replica(cluster.namespace, status["leader"]).kill()
+        cluster.sandbox.wait_until(lambda: cluster.lead_changed(status["term"]), 30)
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note("three that trust each other: leader killed, under load", load.result)

@@ -180,9 +180,9 @@ def test_backup_and_hand_over(admin: User, cluster: Cluster) -> None:
     assert "--claim" in admin.run("backup demo", code=2)
     backups.claim(cluster.sandbox, cluster.namespace)
     assert json.loads(admin.run("backup demo --claim backups -o json"))["last"]["sizeBytes"] > 0
-    before = cluster.status()["primary"]
+    before = cluster.status()["leader"]
     printed = admin.run("hand-over demo")
-    assert f"{cluster.status()['primary']} leads now, instead of {before}." in printed
+    assert f"{cluster.status()['leader']} leads now, instead of {before}." in printed
 
 
 @pytest.mark.e2e

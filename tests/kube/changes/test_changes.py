@@ -107,13 +107,13 @@ def test_an_image_is_rolled_under_load_without_losing_a_write(
     events = cluster.history()
     order = rolled(events)
     assert sorted(member for member, _ in order) == sorted(before)
-    # A restarted member may trigger a view change, which can make an updated member the primary.
-    assert not any(member == primary for member, primary in order[:-1]), "the primary is last"
-    views = sum(reason == "ViewChanged" for reason, _ in events[mark:])
-    reliability.note("image rolled under load", result, f"{took_s:.0f} s, {views} view changes")
+    # A restarted member may trigger a leader change, which can make an updated member the leader.
+    assert not any(member == leader for member, leader in order[:-1]), "the leader is last"
+    terms = sum(reason == "LeaderChanged" for reason, _ in events[mark:])
+    reliability.note("image rolled under load", result, f"{took_s:.0f} s, {terms} leader changes")
     tell(
         f"image roll of 4 members under load: {took_s:.0f} s, {result.writes} writes, "
-        f"{result.lost} lost, longest pause {result.pause_ms} ms, {views} view changes"
+        f"{result.lost} lost, longest pause {result.pause_ms} ms, {terms} leader changes"
     )
 
 

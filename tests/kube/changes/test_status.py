@@ -90,8 +90,8 @@ def test_an_update_causes_no_warning(cluster: Cluster, image: str) -> None:
 @pytest.mark.usefixtures("no_warning")
 def test_other_planned_work_causes_no_warning(cluster: Cluster) -> None:
     sandbox, before = cluster.sandbox, cluster.status()
-    cluster.annotate(f"dwcp.dev/hand-over={before['epoch']}/{before['view']}")
-    wait_for(cluster, lambda status: status.get("primary") in (None, before["primary"]))
+    cluster.annotate(f"dwcp.dev/hand-over={before['epoch']}/{before['term']}")
+    wait_for(cluster, lambda status: status.get("leader") in (None, before["leader"]))
     cluster.patch(mode="Internet")
     cluster.wait_ready()
     assert cluster.status()["mode"] == "Internet"

@@ -15,7 +15,7 @@ from support.sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
 
 
-def test_a_primary_that_lies_is_replaced_by_another_member(
+def test_a_leader_that_lies_is_replaced_by_another_member(
     make: Make, sandbox: Sandbox, image: str
 ) -> None:
     cluster = make("deceived")
@@ -23,12 +23,12 @@ def test_a_primary_that_lies_is_replaced_by_another_member(
     cluster.start_client(image)
     status = cluster.status()
     names = [member["name"] for member in status["members"]]
-    liar = names[(names.index(status["primary"]) + 1) % len(names)]  # the next leader
+    liar = names[(names.index(status["leader"]) + 1) % len(names)]  # the next leader
     corrupt(cluster, liar)
     left = ["deceived-4" if name == liar else name for name in names]
     with Load(cluster) as load:
         began = time.monotonic()
-        sandbox.kubectl("delete", "pod", status["primary"], cluster.where, "--wait=false")
+        sandbox.kubectl("delete", "pod", status["leader"], cluster.where, "--wait=false")
         cluster.wait_members(left, 120)
         seconds = time.monotonic() - began
     assert load.result is not None
@@ -41,7 +41,7 @@ def test_a_primary_that_lies_is_replaced_by_another_member(
     (order,) = {note for reason, note in history if reason == "MembersOrdered"}
     assert f"{liar} leaves: it is proven to lie" in order
     reliability.note(
-        "the primary lies, and is replaced, under load", load.result, f"{seconds:.0f} s"
+        "the leader lies, and is replaced, under load", load.result, f"{seconds:.0f} s"
     )
 
 

@@ -23,7 +23,7 @@ SLOWER = 1 if reliability.MEASURING else 2
 AVAILABLE_S_MAX = SLOWER * 20.0
 CHOSEN_S_MAX = SLOWER * 30.0
 CHANGED_S_MAX = SLOWER * 5.0
-VIEW_S_MAX = SLOWER * 5.0
+TERM_S_MAX = SLOWER * 5.0
 MODE_CHANGES = 10 if reliability.MEASURING else 2
 
 browser, context, page = browsing.browser, browsing.context, browsing.page
@@ -48,10 +48,10 @@ def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
     return cluster
 
 
-def test_kubectl_get_shows_readiness_mode_view_and_primary(cluster: Cluster) -> None:
+def test_kubectl_get_shows_readiness_mode_term_and_leader(cluster: Cluster) -> None:
     cluster.wait_ready()
     header, row = cluster.sandbox.kubectl("get", "dwcpclusters", cluster.where).splitlines()
-    assert " ".join(header.split()[:8]) == "NAME READY MEMBERS STATUS MODE EPOCH VIEW PRIMARY"
+    assert " ".join(header.split()[:8]) == "NAME READY MEMBERS STATUS MODE EPOCH TERM LEADER"
     status = cluster.status()
     assert row.split()[:8] == [
         "quickstart",
@@ -60,8 +60,8 @@ def test_kubectl_get_shows_readiness_mode_view_and_primary(cluster: Cluster) -> 
         "Healthy",
         "Datacenter",
         "1",
-        str(status["view"]),
-        status["primary"],
+        str(status["term"]),
+        status["leader"],
     ]
     wide = cluster.sandbox.kubectl("get", "dwcpclusters", cluster.where, "--output=wide")
     assert "ms to a quorum, below 4 ms" in wide
@@ -120,42 +120,42 @@ def test_one_member_at_a_time_may_be_evicted(cluster: Cluster) -> None:
     cluster.sandbox.wait_until(missing, 30)
 
 
-def test_a_killed_primary_is_replaced_and_comes_back(cluster: Cluster) -> None:
+def test_a_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
     before = cluster.status()
-    primary, view = before["primary"], before["view"]
+    leader, term = before["leader"], before["term"]
     began = time.monotonic()
-    victims.replica(cluster.namespace, primary).kill()
-    cluster.sandbox.wait_until(lambda: cluster.lead_changed(view), 30)
+    victims.replica(cluster.namespace, leader).kill()
+    cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
     took_s = time.monotonic() - began
-    assert took_s <= VIEW_S_MAX, f"a new view after {took_s:.1f} s"
+    assert took_s <= TERM_S_MAX, f"a new term after {took_s:.1f} s"
     cluster.put("colour", "green")
     assert cluster.get("colour") == "green"
 
     def missing() -> str:
-        container = cluster.pods()[primary]["status"]["containerStatuses"][0]
-        return "" if container["restartCount"] >= 1 else f"a restart of {primary}"
+        container = cluster.pods()[leader]["status"]["containerStatuses"][0]
+        return "" if container["restartCount"] >= 1 else f"a restart of {leader}"
 
     cluster.sandbox.wait_until(missing, 60)
     cluster.wait_all_ready()
     cluster.sandbox.wait_until(
-        lambda: missing_events(cluster, "ViewChanged", "MemberRestarted"), 30
+        lambda: missing_events(cluster, "LeaderChanged", "MemberRestarted"), 30
     )
 
 
 def test_a_deleted_pod_comes_back_on_its_volume_and_catches_up(cluster: Cluster) -> None:
     before = cluster.status()
-    primary, view = before["primary"], before["view"]
-    claim = volume_of(cluster, primary)
-    uid = cluster.pods()[primary]["metadata"]["uid"]
+    leader, term = before["leader"], before["term"]
+    claim = volume_of(cluster, leader)
+    uid = cluster.pods()[leader]["metadata"]["uid"]
     began = time.monotonic()
-    cluster.sandbox.kubectl("delete", "pod", primary, cluster.where, "--wait=false")
-    cluster.sandbox.wait_until(lambda: cluster.lead_changed(view), 30)
+    cluster.sandbox.kubectl("delete", "pod", leader, cluster.where, "--wait=false")
+    cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
     took_s = time.monotonic() - began
-    assert took_s <= VIEW_S_MAX, f"a new view after {took_s:.1f} s"
+    assert took_s <= TERM_S_MAX, f"a new term after {took_s:.1f} s"
     cluster.put("colour", "red")
     cluster.wait_all_ready(60)
-    assert cluster.pods()[primary]["metadata"]["uid"] != uid
-    assert volume_of(cluster, primary) == claim
+    assert cluster.pods()[leader]["metadata"]["uid"] != uid
+    assert volume_of(cluster, leader) == claim
     assert cluster.get("colour") == "red"
     cluster.sandbox.wait_until(
         lambda: missing_events(cluster, "MemberNotReady", "MemberStarted"), 30

@@ -45,7 +45,7 @@ RAISED_BY = {
         "dwcp_documents_share_bytes": "100 100 100 100",
     },
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
-    "DWCPViewChanges": {"dwcp_view_changes_total": "+1 +1 +1 +1"},
+    "DWCPLeaderChanges": {"dwcp_elections_total": "+1 +1 +1 +1"},
 }
 """For each alert, the series of the four members. +1 means an increase of one per minute."""
 

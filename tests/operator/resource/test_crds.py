@@ -83,8 +83,8 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
         "Status",
         "Mode",
         "Epoch",
-        "View",
-        "Primary",
+        "Term",
+        "Leader",
         "Age",
         "Mode reason",
     ]

@@ -224,7 +224,7 @@ def test_evidence_of_f_plus_one_members_is_believed() -> None:
     assert verdicts(seen)["ByzantineFault"] == ("True", "EvidenceAgreed")
     assert verdicts(seen)["QuorumAtRisk"] == ("True", "NoSpareMember"), "a known liar is no spare"
     by_type = {c.type: c for c in conditions(situation(DESIRED, seen, ()), 3, (), NOW)}
-    assert "demo-1: equivocation (view 3, index 12)" in by_type["ByzantineFault"].message
+    assert "demo-1: equivocation (term 3, index 12)" in by_type["ByzantineFault"].message
 
 
 def test_evidence_of_one_member_is_a_claim() -> None:
@@ -295,9 +295,9 @@ def test_the_status_shows_readiness_view_roles_and_lag() -> None:
     seen = situation(DESIRED, observed(*reports), ())
     status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
     assert (status.ready, status.ready_replicas, status.replicas) == ("3/4", 3, 3)
-    assert (status.view, status.primary, status.epoch, status.mode) == (1, "demo-0", 0, "Internet")
+    assert (status.term, status.leader, status.epoch, status.mode) == (1, "demo-0", 0, "Internet")
     assert status.selector == "dwcp.dev/cluster=demo"
-    assert [m.role for m in status.members] == ["primary", "backup", "backup", "stopped"]
+    assert [m.role for m in status.members] == ["leader", "follower", "follower", "stopped"]
     assert [m.lag for m in status.members] == [0, 0, 10, None]
     manifest = status.manifest()
     assert manifest["genesisHash"] == (b"g" * 32).hex()

@@ -59,7 +59,7 @@ def status(lost_since: str | None = None, **since: str) -> ClusterStatus:
             MemberStatus(
                 name=name,
                 id=i,
-                role="backup",
+                role="follower",
                 endpoint="",
                 ready=True,
                 failing_since=since.get(name.replace("-", "_")),

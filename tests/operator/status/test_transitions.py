@@ -21,11 +21,11 @@ def condition(kind: Any, status: Any) -> Condition:
     )
 
 
-def status(view: int, available: str, *, ready: bool = True) -> ClusterStatus:
-    member = MemberStatus(name="demo-0", id=0, role="backup", endpoint="http://x", ready=ready)
+def status(term: int, available: str, *, ready: bool = True) -> ClusterStatus:
+    member = MemberStatus(name="demo-0", id=0, role="follower", endpoint="http://x", ready=ready)
     return ClusterStatus(
-        view=view,
-        primary="demo-0",
+        term=term,
+        leader="demo-0",
         members=(member,),
         conditions=(condition("Available", available), condition("Degraded", "False")),
     )
@@ -39,9 +39,9 @@ def test_a_new_cluster_causes_no_warning() -> None:
     assert reasons(None, ClusterStatus(conditions=(condition("Available", "False"),))) == []
 
 
-def test_losing_and_regaining_a_primary_causes_events_in_order() -> None:
+def test_losing_and_regaining_a_leader_causes_events_in_order() -> None:
     up, down = status(1, "True"), status(2, "False", ready=False)
-    assert reasons(up, down) == ["ViewChanged"], "the warnings are in warning_events.py"
+    assert reasons(up, down) == ["LeaderChanged"], "the warnings are in warning_events.py"
     assert reasons(down, status(2, "True")) == ["MemberReady", "Available"]
     assert reasons(up, up) == []
 

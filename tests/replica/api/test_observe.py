@@ -92,8 +92,8 @@ async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: P
         await cluster.http.post_all(cluster.places, client.put(b"k"))
         primary, backup = cluster.places[0], cluster.places[1]
         expected = {
-            "dwcp_view": 1,
-            "dwcp_view_active": 1,
+            "dwcp_term": 1,
+            "dwcp_term_active": 1,
             "dwcp_replica_count": 4,
             "dwcp_epoch": 0,
             "dwcp_byzantine_tolerance": 1,
@@ -122,8 +122,8 @@ async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: P
         assert values == expected
         assert 0 < await cluster.http.metric(backup, "dwcp_avg_consensus_time") < 60
         assert abs(await cluster.http.metric(backup, "dwcp_last_consensus_time") - time.time()) < 60
-        assert await cluster.http.metric(primary, "dwcp_is_primary") == 1
-        assert await cluster.http.metric(backup, "dwcp_is_primary") == 0
+        assert await cluster.http.metric(primary, "dwcp_is_leader") == 1
+        assert await cluster.http.metric(backup, "dwcp_is_leader") == 0
         assert await cluster.http.metric(backup, "dwcp_wal_fsync_seconds_count") > 0
         code, body, headers = await cluster.http.call("GET", f"{primary.url}/metrics")
         assert code == 200

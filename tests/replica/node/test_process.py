@@ -132,7 +132,7 @@ async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -
         changes = 0.0
         for place in rest:
             for reason in ("timeout", "silent", "joined"):
-                name = f'dwcp_view_changes_total{{reason="{reason}"}}'
+                name = f'dwcp_elections_total{{reason="{reason}"}}'
                 changes += await http.metric(place, name)
         assert changes >= 3
         cluster.start(primary)

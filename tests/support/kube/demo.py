@@ -20,7 +20,7 @@ from support.sandbox.shell import SandboxError, say
 
 AVAILABLE_S_MAX = 20.0
 CHOSEN_S_MAX = 30.0
-VIEW_S_MAX = 5.0
+TERM_S_MAX = 5.0
 KUBECTL = "sudo env PYTHONPATH=tests .venv/bin/python -m support.sandbox kubectl"
 
 
@@ -59,10 +59,10 @@ def demo(sandbox: Sandbox) -> None:
     table.step("the members choose Raft", lambda: chosen(cluster), CHOSEN_S_MAX)
     table.step("a client's pod", lambda: cluster.start_client(product.image_tag()))
     table.step("it writes and reads", lambda: write_and_read(cluster, "blue"))
-    table.step("SIGKILL to the primary: new view", lambda: kill(cluster), VIEW_S_MAX)
+    table.step("SIGKILL to the leader: new term", lambda: kill(cluster), TERM_S_MAX)
     table.step("it writes and reads", lambda: write_and_read(cluster, "green"))
     table.step("the killed one is back", lambda: ready(cluster))
-    table.step("the primary's pod deleted: new view", lambda: delete(cluster), VIEW_S_MAX)
+    table.step("the leader's pod deleted: new term", lambda: delete(cluster), TERM_S_MAX)
     table.step("it writes and reads", lambda: write_and_read(cluster, "red"))
     table.step("back on its volume, caught up", lambda: ready(cluster))
     print(sandbox.kubectl("get", "dwcpclusters,pods,pvc"))
@@ -92,7 +92,7 @@ def ready(cluster: Cluster) -> str:
     """Wait until all members vote and none lags."""
     cluster.wait_all_ready(60)
     status = cluster.status()
-    return f"{status['ready']} in view {status['view']}, primary {status['primary']}"
+    return f"{status['ready']} in term {status['term']}, leader {status['leader']}"
 
 
 def chosen(cluster: Cluster) -> str:
@@ -111,26 +111,26 @@ def write_and_read(cluster: Cluster, value: str) -> str:
 
 
 def kill(cluster: Cluster) -> str:
-    """Send SIGKILL to the primary's process, then wait for a new primary."""
+    """Send SIGKILL to the leader's process, then wait for a new leader."""
     status = cluster.status()
-    victims.replica(cluster.namespace, status["primary"]).kill()
+    victims.replica(cluster.namespace, status["leader"]).kill()
     return until_led(cluster, status)
 
 
 def delete(cluster: Cluster) -> str:
-    """Delete the primary's pod, then wait for another primary."""
+    """Delete the leader's pod, then wait for another leader."""
     status = cluster.status()
-    cluster.sandbox.kubectl("delete", "pod", status["primary"], cluster.where, "--wait=false")
+    cluster.sandbox.kubectl("delete", "pod", status["leader"], cluster.where, "--wait=false")
     return until_led(cluster, status)
 
 
 def until_led(cluster: Cluster, before: dict[str, object]) -> str:
-    """Wait until f+1 members agree on a later view."""
-    view = before["view"]
-    assert isinstance(view, int)
-    cluster.sandbox.wait_until(lambda: cluster.lead_changed(view), 30)
+    """Wait until f+1 members agree on a later term."""
+    term = before["term"]
+    assert isinstance(term, int)
+    cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
     after = cluster.status()
-    return f"view {view} ({before['primary']}) -> view {after['view']} ({after['primary']})"
+    return f"term {term} ({before['leader']}) -> term {after['term']} ({after['leader']})"
 
 
 def main() -> int:

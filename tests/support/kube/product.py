@@ -178,19 +178,19 @@ class Cluster:
         self.sandbox.wait(*words, timeout_s=timeout_s)
 
     def wait_all_ready(self, timeout_s: float = 60.0) -> None:
-        """Wait until all members vote in the same view and have caught up."""
+        """Wait until all members vote in the same term and have caught up."""
         self.sandbox.wait_until(self.lacking, timeout_s)
 
     def lacking(self) -> str:
-        """Wait condition: every member votes in the same view, without lag."""
+        """Wait condition: every member votes in the same term, without lag."""
         status = self.status()
         members = status.get("members", [])
         n = len(members)
         if not members or status.get("ready") != f"{n}/{n}":
             return f"members that vote: {status.get('ready')}"
-        view = status.get("view")
-        if view is None or any(m.get("view") != view or m.get("lag") for m in members):
-            return f"members in view {view} without lag"
+        term = status.get("term")
+        if term is None or any(m.get("term") != term or m.get("lag") for m in members):
+            return f"members in term {term} without lag"
         return ""
 
     def wait_condition(self, kind: str, reason: str, timeout_s: float = 60.0) -> None:
@@ -304,12 +304,12 @@ class Cluster:
 
         self.sandbox.wait_until(missing, timeout_s)
 
-    def lead_changed(self, view: int) -> str:
-        """Wait condition: the status shows a view after `view`, with a primary."""
+    def lead_changed(self, term: int) -> str:
+        """Wait condition: the status shows a term after `term`, with a leader."""
         status = self.status()
-        if (status.get("view") or 0) > view and status.get("primary"):
+        if (status.get("term") or 0) > term and status.get("leader"):
             return ""
-        return f"a view after {view}; it is {status.get('view')}"
+        return f"a term after {term}; it is {status.get('term')}"
 
 
 Make = Callable[..., Cluster]

@@ -221,7 +221,7 @@ class KubeSite:
 
 def row_of(raw: Object) -> Object:
     """A resource's row in the list of clusters."""
-    columns = ("summary", "ready", "mode", "primary")
+    columns = ("summary", "ready", "mode", "leader")
     name = "{namespace}/{name}".format_map(raw["metadata"])
     return {"name": name} | {column: raw.get("status", {}).get(column) for column in columns}
 

@@ -30,7 +30,7 @@ _PANELS: Final = (
         "histogram_quantile(0.99, sum by (le) (rate(dwcp_commit_seconds_bucket{%s}[1m])))",
         "s",
     ),
-    ("View", "max by (pod) (dwcp_view{%s})", "short"),
+    ("Term", "max by (pod) (dwcp_term{%s})", "short"),
     ("Log index: final", "max by (pod) (dwcp_final_index{%s})", "short"),
     ("Log index: executed", "max by (pod) (dwcp_applied_index{%s})", "short"),
     ("Disk: used", "max by (pod) (dwcp_disk_used_bytes{%s})", "bytes"),
@@ -197,8 +197,8 @@ def _alerts(subject: Subject) -> Iterator[Object]:
         f"{where}: the disk of {pod} is full.",
     )
     yield _alert(
-        "DWCPViewChanges",
-        f"max(increase(dwcp_view_changes_total{{{labels}}}[15m])) > 10",
+        "DWCPLeaderChanges",
+        f"max(increase(dwcp_elections_total{{{labels}}}[15m])) > 10",
         "0m",
         "warning",
         f"{where} has changed its leader more than 10 times in 15 minutes.",
