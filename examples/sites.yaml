@@ -1,4 +1,4 @@
-# Four members at four sites and a client, for `dwcp predict -f examples/sites.yaml`.
+# Four members at four sites and a client, for `dwcp links predict -f examples/sites.yaml`.
 # The delays are examples: one way, in milliseconds. Replace them with half of your ping times.
 members: [frankfurt, virginia, oregon, singapore]
 client: frankfurt

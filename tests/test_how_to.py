@@ -54,15 +54,14 @@ def test_the_members_guide_works(here: Path) -> None:
     with Page("how-to/members.md", here) as page:
         up(page)
         page.run("dwcp up", "dwcp admin rotate-key", "dwcp admin rotate-admin-key")
-        assert "quickstart-6" in page.run("dwcp admin add").splitlines()[-1]
+        assert "quickstart-6" in page.run("dwcp scale").splitlines()[-1]
         page.run("dwcp admin remove")
         assert "quickstart-1" not in page.run("dwcp admin replace").splitlines()[-1]
         page.sh("dwcp put web/title Hello")
         page.run("dwcp admin client add", "dwcp admin client export")
         assert "Hello" in page.run("dwcp get")
         page.run("dwcp admin client rotate-key", "dwcp admin client revoke")
-        assert "warning" not in page.run("dwcp admin anchor", "dwcp verify-chain")
-        assert page.run("dwcp scale").splitlines()[-1].count("quickstart") == 7
+        assert "warning" not in page.run("dwcp admin anchor", "dwcp admin verify-chain")
 
 
 @pytest.mark.programs
@@ -78,15 +77,17 @@ def test_the_gateway_guide_works(here: Path, peer: Peer) -> None:
         page.run("etcdctl user add root", "etcdctl user add ann", typed="secret\nsecret\n")
         page.run("etcdctl role add", "etcdctl role grant", "etcdctl user grant", "etcdctl auth")
         assert "OK" in page.run("etcdctl --user", typed="secret\n")
-        page.run("dwcp disable-auth", "etcdctl user passwd", "etcdctl auth", typed="new\nnew\n")
+        page.run(
+            "dwcp gateway disable-auth", "etcdctl user passwd", "etcdctl auth", typed="new\nnew\n"
+        )
         assert "Status: true" in page.sh("etcdctl --user root:new auth status")
 
         with_gateway(page)
         stop(page.serve("dwcp gateway --listen", ready="on http://"))
         page.own["dwcp gateway "] = f"dwcp gateway --listen {page.own['127.0.0.1:2379']} "
         stop(page.serve("dwcp gateway --tls", ready="on https://"))
-        page.own["dwcp gateway-user ann"] = "echo other | dwcp gateway-user ann"
-        page.run("dwcp gateway-user ann", "dwcp gateway-user ci", "echo")
+        page.own["dwcp gateway user ann"] = "echo other | dwcp gateway user ann"
+        page.run("dwcp gateway user ann", "dwcp gateway user ci", "echo")
         page.serve("dwcp gateway --users", ready="on http://")
         assert page.sh("etcdctl --user ann:other get web/a").split() == ["web/a", "b"]
 

@@ -79,10 +79,12 @@ def plugin_page() -> Iterator[str]:
 
 
 def _helps(program: str, group: LazyGroup) -> Iterator[str]:
-    anchor, helps = program.replace(" ", "-"), group.short_helps()
-    rows = ((f"[`{name}`](#{anchor}-{name})", text) for name, text in helps.items())
-    yield _table(("command", "description"), rows)
-    for name in helps:
+    anchor = program.replace(" ", "-")
+    for heading, helps in group.sections().items():
+        rows = ((f"[`{name}`](#{anchor}-{name})", text) for name, text in helps.items())
+        yield f"**{heading}**"
+        yield _table(("command", "description"), rows)
+    for name in group.list_commands(click.Context(group)):
         top = group.get_command(click.Context(group), name)
         assert top is not None, f"{name} is installed"
         for path, command in walk(name, top):

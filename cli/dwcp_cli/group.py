@@ -5,6 +5,7 @@ Other packages add commands through the entry point group `dwcp.commands`, as th
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from pkgutil import resolve_name
@@ -26,47 +27,55 @@ class Lazy:
     short_help: str
 
 
-COMMANDS: Final = {
-    "up": Lazy("cluster.lifecycle:up", "Start a local cluster, or apply a changed manifest to it."),
-    "down": Lazy("cluster.lifecycle:down", "Stop the local cluster, and keep its data."),
-    "restart": Lazy("cluster.members:restart", "Restart all members, one at a time."),
-    "scale": Lazy("cluster.members:scale", "Change the number of members."),
-    "status": Lazy("cluster.lifecycle:status", "Show members, mode and health."),
-    "top": Lazy("diagnostics.top:top", "Watch members, speed and events live."),
-    "put": Lazy("data.keys:put", "Write a key."),
-    "get": Lazy("data.keys:get", "Read a key, or all keys with a prefix."),
-    "del": Lazy("data.keys:delete", "Delete a key, or all keys with a prefix."),
-    "watch": Lazy("data.watch:watch", "Print changes of keys as they happen."),
-    "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
-    "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),
-    "bench": Lazy("trials.bench:bench", "Measure a cluster's speed."),
-    "gateway": Lazy("servers.gateway:gateway", "Serve etcd's API for programs written for etcd."),
-    "gateway-user": Lazy("servers.gateway:gateway_user", "Add a user to the gateway's user file."),
-    "disable-auth": Lazy(
-        "servers.gateway:disable_auth", "Disable authentication if root's password is lost."
-    ),
-    "console": Lazy("servers.console:console", "Serve the web console on Kubernetes."),
-    "migrate": Lazy("servers.migrate:migrate", "Move from etcd to DWCP."),
-    "admin": Lazy("cluster.admin:admin", "Replace members, force a mode, and other rare changes."),
-    "verify-chain": Lazy(
-        "cluster.admin:verify_chain", "Verify the history of members and protocols."
-    ),
-    "backup": Lazy("cluster.backup:backup", "Create and verify backups."),
-    "recover": Lazy(
-        "cluster.recover:recover", "Recover a cluster that has permanently lost its quorum."
-    ),
-    "evidence": Lazy(
-        "diagnostics.evidence:evidence", "Show, export and verify proofs that a member lied."
-    ),
-    "links": Lazy(
-        "diagnostics.links:links", "Show latency between members, and predicted commit times."
-    ),
-    "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
-    "predict": Lazy("diagnostics.predict:predict", "Predict the latency of a planned cluster."),
-    "demo": Lazy("trials.demo:demo", "Watch a cluster survive a crash and a lying member."),
-    "torture": Lazy("trials.torture:torture", "Test a throw-away cluster with random faults."),
-    "completion": Lazy("completion:completion", "Set up tab completion in your shell."),
+Sections = Mapping[str, Mapping[str, Lazy]]
+"""Commands by name, under the headings of `--help`."""
+
+TRIALS: Final = "Try and test"
+"""Also the heading of the commands that other packages add."""
+SECTIONS: Final[Sections] = {
+    "Run a cluster on this machine": {
+        "up": Lazy("cluster.lifecycle:up", "Start a cluster, or apply a changed manifest to it."),
+        "down": Lazy("cluster.lifecycle:down", "Stop the cluster, and keep its data."),
+        "scale": Lazy("cluster.members:scale", "Change the number of members."),
+        "restart": Lazy("cluster.members:restart", "Restart all members, one at a time."),
+        "admin": Lazy("cluster.admin:admin", "Manage members, clients, keys and the mode."),
+    },
+    "Read and write data": {
+        "put": Lazy("data.keys:put", "Write a key."),
+        "get": Lazy("data.keys:get", "Read a key, or all keys with a prefix."),
+        "del": Lazy("data.keys:delete", "Delete a key, or all keys with a prefix."),
+        "watch": Lazy("data.watch:watch", "Print changes of keys as they happen."),
+        "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),
+        "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
+    },
+    "Monitor and troubleshoot": {
+        "status": Lazy("cluster.lifecycle:status", "Show members, mode and health."),
+        "top": Lazy("diagnostics.top:top", "Watch members, speed and events live."),
+        "links": Lazy("diagnostics.links:links", "Show or predict the latency between members."),
+        "evidence": Lazy(
+            "diagnostics.evidence:evidence", "Show, export and verify proofs that a member lied."
+        ),
+        "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
+    },
+    "Back up and recover": {
+        "backup": Lazy("cluster.backup:backup", "Create and verify backups."),
+        "recover": Lazy(
+            "cluster.recover:recover", "Recover a cluster that has permanently lost its quorum."
+        ),
+    },
+    "Connect other programs": {
+        "gateway": Lazy("servers.gateway:gateway", "Serve etcd's API, and manage its logins."),
+        "migrate": Lazy("servers.migrate:migrate", "Move from etcd to DWCP."),
+        "console": Lazy("servers.console:console", "Serve the web console on Kubernetes."),
+        "completion": Lazy("completion:completion", "Set up tab completion in your shell."),
+    },
+    TRIALS: {
+        "demo": Lazy("trials.demo:demo", "Watch a cluster survive a crash and a lying member."),
+        "bench": Lazy("trials.bench:bench", "Measure a cluster's speed."),
+        "torture": Lazy("trials.torture:torture", "Test a throw-away cluster with random faults."),
+    },
 }
+COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 NO_SIMULATOR: Final = (
     "`dwcp sim` needs a checkout: clone DWCP's repository, run `make setup` there, and use "
     "`.venv/bin/dwcp sim`"
@@ -98,18 +107,31 @@ def _built_in(name: str) -> click.Command:
     return command
 
 
+def short_helps(sections: Sections) -> dict[str, dict[str, str]]:
+    """Each command's line in `--help`, by heading."""
+    return {
+        heading: {name: lazy.short_help for name, lazy in section.items()}
+        for heading, section in sections.items()
+    }
+
+
 class LazyGroup(click.Group):
     """A group of the commands in the table, and of those that other packages add."""
 
-    def short_helps(self) -> dict[str, str]:
-        """Each command's line in `--help`. Loads no built-in command."""
-        others = sorted(plugins().items())
-        added = {name: load(path).get_short_help_str(80) for name, path in others}
-        return {name: lazy.short_help for name, lazy in COMMANDS.items()} | added
+    def sections(self) -> dict[str, dict[str, str]]:
+        """Each command's line in `--help`, by heading. Loads no built-in command."""
+        lines = short_helps(SECTIONS)
+        for name, path in sorted(plugins().items()):
+            lines[TRIALS][name] = load(path).get_short_help_str(80)
+        return lines
+
+    def paths(self) -> Iterable[str]:
+        """The full names of commands and subcommands, such as `lease grant`. Loads none."""
+        return [*EXAMPLES, *plugins()]
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface
         """The names of all commands, in the table's order."""
-        return [*COMMANDS, *sorted(plugins())]
+        return [name for section in self.sections().values() for name in section]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load one command. Return None if the name is unknown."""
@@ -121,24 +143,52 @@ class LazyGroup(click.Group):
             fail(EXIT_BAD_INPUT, NO_SIMULATOR)
         return None
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command. For an unknown name, suggest similar commands and subcommands."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            error.possibilities = _similar(error.command_name, list(self.paths()))
+            raise
+
     def invoke(self, ctx: click.Context) -> object:
         """Run a command."""
         with if_interrupted():
             return super().invoke(ctx)
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """Write the list of commands."""
-        with formatter.section("Commands"):
-            formatter.write_dl(list(self.short_helps().items()))
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands, grouped by task, with all descriptions in one column."""
+        width = max(map(len, self.list_commands(ctx)))
+        for heading, lines in self.sections().items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), text) for name, text in lines.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete a command's name or an option."""
         commands = [
             CompletionItem(name, help=text)
-            for name, text in self.short_helps().items()
+            for section in self.sections().values()
+            for name, text in section.items()
             if name.startswith(incomplete)
         ]
         return commands + click.Command.shell_complete(self, ctx, incomplete)
+
+
+def _similar(word: str, paths: list[str]) -> list[str]:
+    """The commands that a user may have meant by `word`."""
+    from difflib import get_close_matches
+
+    if exact := [path for path in paths if word in (path.split()[-1], path.replace(" ", "-"))]:
+        return exact
+    if begun := [path for path in paths if " " not in path and word.startswith(path)]:
+        return begun  # such as `del` for `delete`
+    names = [path for path in paths if " " not in path]
+    last = get_close_matches(word, {path.split()[-1] for path in paths}, n=1)
+    if last and last[0] not in names:
+        return [path for path in paths if path.split()[-1] == last[0]]
+    return last
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})

@@ -326,7 +326,7 @@ def latency(write: Path | None) -> None:
 @SITES_FILE
 @RESULT
 def predict(file: Path) -> None:
-    """Compare `dwcp predict` with the real engine, simulated over the same links."""
+    """Compare `dwcp links predict` with the real engine, simulated over the same links."""
     from dwcp_sim.measurements.calibration import measure_sites_ms
 
     show_predictions(file, measure_sites_ms)

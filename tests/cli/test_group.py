@@ -61,6 +61,31 @@ def test_without_a_checkout_sim_says_how_to_get_it(monkeypatch: pytest.MonkeyPat
     assert "No such command 'simulate'" in CliRunner().invoke(dwcp, ["simulate"]).stderr
 
 
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("stauts", "status"),
+        ("delete", "del"),
+        ("verify-chain", "admin verify-chain"),
+        ("gateway-user", "gateway user"),
+        ("predikt", "links predict"),
+        ("lease grnt", "grant"),
+        ("links predikt", "predict"),
+        ("admin client lst", "list"),
+    ],
+)
+def test_a_misspelled_command_gets_a_suggestion(typed: str, meant: str) -> None:
+    result = CliRunner().invoke(dwcp, typed.split())
+    assert result.exit_code == 2
+    assert f"Did you mean '{meant}'?" in result.stderr
+
+
+def test_an_option_before_a_subcommand_is_not_ignored() -> None:
+    result = CliRunner().invoke(dwcp, ["gateway", "--data", "staging", "disable-auth"])
+    assert result.exit_code == 2
+    assert "write --data after `disable-auth`" in result.stderr
+
+
 def test_built_in_commands_do_not_search_for_entry_points(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(group, "plugins")
     for name in COMMANDS:

@@ -37,7 +37,6 @@ KEYS: Final = ("put", "get", "del", "watch", "lease", "bench")
 MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
     "admin": {"aiohttp", "dwcp_operator"},
-    "verify-chain": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
     "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }

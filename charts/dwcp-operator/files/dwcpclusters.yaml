@@ -4276,7 +4276,7 @@ spec:
                     properties:
                       secretName:
                         description: A Secret whose key `users` contains a line for each user, as `dwcp
-                          gateway-user` prints it. Only these users can use the gateways. Changes take
+                          gateway user` prints it. Only these users can use the gateways. Changes take
                           effect without a restart. If the gateways' client is an administrator, the users
                           are also copied to the cluster's stored users.
                         type: string

@@ -1,4 +1,4 @@
-"""`dwcp admin` and `dwcp verify-chain`: orders with the admin key, and the chain of epochs."""
+"""`dwcp admin`: orders with the admin key, and the chain of epochs."""
 
 from __future__ import annotations
 
@@ -30,11 +30,10 @@ _timeout = timeout_option(30.0, "How long to wait for the next epoch.")
 
 @click.group()
 def admin() -> None:
-    """Make changes that need the cluster's admin key."""
+    """Manage members, clients, keys and the mode. Changes need the cluster's admin key."""
 
 
 for _command in (
-    members.add,
     members.remove,
     members.replace,
     members.rotate_key,
@@ -83,7 +82,7 @@ def anchor(data_dir: Path) -> None:
     show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
 
 
-@click.command("verify-chain")
+@admin.command("verify-chain")
 @_data
 @click.option("--anchor", "file", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
 @RESULT

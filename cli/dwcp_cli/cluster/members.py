@@ -1,4 +1,4 @@
-"""`dwcp scale`, `dwcp restart` and `dwcp admin add|remove|replace|rotate-key|rotate-admin-key`.
+"""`dwcp scale`, `dwcp restart` and `dwcp admin remove|replace|rotate-key|rotate-admin-key`.
 
 Each is a short form of a change to the cluster's manifest, as `dwcp up -f` applies it.
 """
@@ -24,16 +24,6 @@ if TYPE_CHECKING:
 
 DATA: Final = data_option()
 TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues after a timeout.")
-
-
-@click.command()
-@click.argument("count", type=click.IntRange(min=1))
-@DATA
-@TIMEOUT
-@RESULT
-def add(count: int, data_dir: Path, timeout_s: float) -> None:
-    """Add COUNT new members. They copy the state first, then join all at once."""
-    _change_members(data_dir, (), count, timeout_s)
 
 
 @click.command()

@@ -15,18 +15,15 @@ from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, e
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import RESULT, show, warn
+from dwcp_cli.common.subcommands import WithSubcommands
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=WithSubcommands)
 @data_option()
 @click.option("--export", type=click.Path(path_type=Path), help="Write the proofs to a file.")
 @RESULT
-@click.pass_context
-def evidence(ctx: click.Context, data_dir: Path, export: Path | None) -> None:
+def evidence(data_dir: Path, export: Path | None) -> None:
     """Show which members are proven to have lied. `verify` checks an exported file offline."""
-    ctx.obj = data_dir
-    if ctx.invoked_subcommand is not None:
-        return
     from dwcp_replica.diagnostics.evidence import (
         EvidenceError,
         export_proofs,
@@ -48,8 +45,8 @@ def evidence(ctx: click.Context, data_dir: Path, export: Path | None) -> None:
 @click.argument("file", type=EXISTING_FILE)
 @click.option("--genesis", type=click.Path(path_type=Path), help="Default: DIR/genesis.msgpack.")
 @click.option("--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
+@data_option()
 @RESULT
-@click.pass_obj
 def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None) -> None:
     """Check every proof in FILE, and the epoch records that it depends on. Works offline."""
     from dwcp_operator.admin.anchor import check_anchor

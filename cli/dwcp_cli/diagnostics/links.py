@@ -13,9 +13,11 @@ from dwcp.wire.status import PeerView, StatusView
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, exit_on_admin_errors, fail
 from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import RESULT, show, table, warn
+from dwcp_cli.common.subcommands import WithSubcommands
+from dwcp_cli.diagnostics.predict import predict
 
 
-@click.command()
+@click.group(cls=WithSubcommands, commands=[predict])
 @data_option()
 @RESULT
 def links(data_dir: Path) -> None:

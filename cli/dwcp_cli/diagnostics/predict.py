@@ -1,4 +1,4 @@
-"""`dwcp predict`: estimates the latency of a planned cluster from a file of sites."""
+"""`dwcp links predict`: estimates the latency of a planned cluster."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ SITES_FILE: Final = click.option(
 @SITES_FILE
 @RESULT
 def predict(file: Path) -> None:
-    """Predict the latency of every protocol and every leader, from a file of sites.
+    """Predict the latency of a planned cluster, from a file of sites.
 
-    See examples/sites.yaml. Delays are one-way, in milliseconds.
+    It compares every protocol and every leader. See examples/sites.yaml. Delays are one-way, in
+    milliseconds.
     """
     show_predictions(file)
 

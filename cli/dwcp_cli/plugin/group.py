@@ -4,32 +4,42 @@ from __future__ import annotations
 
 import signal
 import sys
+from collections.abc import Iterable
 from functools import cache
 from typing import Final
 
 import click
 
 from dwcp_cli.examples import add_examples
-from dwcp_cli.group import Lazy, LazyGroup, load
+from dwcp_cli.group import Lazy, LazyGroup, Sections, load, short_helps
 from dwcp_cli.plugin.cluster import KUBECTL_OPTIONS
 
-COMMANDS: Final = {
-    "status": Lazy("diagnostics:status", "Show members, mode and health."),
-    "top": Lazy("top:top", "Watch members, speed and events live."),
-    "logs": Lazy("logs:logs", "Print the logs of all members."),
-    "put": Lazy("data:put", "Write a key."),
-    "get": Lazy("data:get", "Read a key, or all keys with a prefix."),
-    "del": Lazy("data:delete", "Delete a key, or all keys with a prefix."),
-    "watch": Lazy("data:watch", "Print changes of keys as they happen."),
-    "console": Lazy("servers:console", "Serve the web console on a local port."),
-    "gateway": Lazy("servers:gateway", "Serve etcd's API on a local port, for etcdctl."),
-    "restart": Lazy("changes:restart", "Restart all members, one at a time."),
-    "replace": Lazy("changes:replace", "Replace members with new ones."),
-    "hand-over": Lazy("changes:hand_over", "Make another member the leader."),
-    "hibernate": Lazy("changes:hibernate", "Stop all members, or start them again."),
-    "backup": Lazy("changes:backup", "Take a backup now."),
-    "report": Lazy("diagnostics:report", "Collect logs and status for a bug report."),
+SECTIONS: Final[Sections] = {
+    "Read and write data": {
+        "put": Lazy("data:put", "Write a key."),
+        "get": Lazy("data:get", "Read a key, or all keys with a prefix."),
+        "del": Lazy("data:delete", "Delete a key, or all keys with a prefix."),
+        "watch": Lazy("data:watch", "Print changes of keys as they happen."),
+    },
+    "Monitor and troubleshoot": {
+        "status": Lazy("diagnostics:status", "Show members, mode and health."),
+        "top": Lazy("top:top", "Watch members, speed and events live."),
+        "logs": Lazy("logs:logs", "Print the logs of all members."),
+        "console": Lazy("servers:console", "Serve the web console on a local port."),
+        "report": Lazy("diagnostics:report", "Collect logs and status for a bug report."),
+    },
+    "Manage the cluster": {
+        "restart": Lazy("changes:restart", "Restart all members, one at a time."),
+        "replace": Lazy("changes:replace", "Replace members with new ones."),
+        "hand-over": Lazy("changes:hand_over", "Make another member the leader."),
+        "hibernate": Lazy("changes:hibernate", "Stop all members, or start them again."),
+        "backup": Lazy("changes:backup", "Take a backup now."),
+    },
+    "Connect other programs": {
+        "gateway": Lazy("servers:gateway", "Serve etcd's API on a local port, for etcdctl."),
+    },
 }
+COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 EXAMPLES: Final = {
     "status": ["demo --watch", "demo -n prod -o yaml"],
     "top": ["demo"],
@@ -57,11 +67,11 @@ def _command(name: str) -> click.Command:
 
 
 class _PluginGroup(LazyGroup):
-    def short_helps(self) -> dict[str, str]:
-        return {name: lazy.short_help for name, lazy in COMMANDS.items()}
+    def sections(self) -> dict[str, dict[str, str]]:
+        return short_helps(SECTIONS)
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface
-        return [*COMMANDS]
+    def paths(self) -> Iterable[str]:
+        return EXAMPLES
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
         return _command(cmd_name) if cmd_name in COMMANDS else None

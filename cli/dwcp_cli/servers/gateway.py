@@ -17,6 +17,7 @@ from dwcp_cli.common.options import (
     timeout_option,
 )
 from dwcp_cli.common.output import RESULT, show
+from dwcp_cli.common.subcommands import WithSubcommands
 from dwcp_runtime.addresses import split_address
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class Address(click.ParamType[tuple[str, int]]):
             self.fail(str(error), param, ctx)
 
 
-@click.command()
+@click.group(cls=WithSubcommands)
 @data_option(help="Directory with genesis.msgpack and client.key.")
 @click.option(
     "--listen",
@@ -73,7 +74,7 @@ class Address(click.ParamType[tuple[str, int]]):
 @click.option(
     "--users",
     type=EXISTING_FILE,
-    help="The user file, with lines from `dwcp gateway-user`. Only its users can use this "
+    help="The user file, with lines from `dwcp gateway user`. Only its users can use this "
     "gateway. They are copied to the cluster's users.",
 )
 @click.option(
@@ -135,7 +136,7 @@ def tls_files(
     return files
 
 
-@click.command()
+@gateway.command("user")
 @click.argument("name")
 @click.option("--client", required=True, help="The client whose permissions the user gets.")
 @click.option("--certificate", is_flag=True, help="No password: the user has a certificate.")
@@ -152,7 +153,7 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
     show({"name": name, "client": client, "line": line}, line)
 
 
-@click.command()
+@gateway.command()
 @data_option(help="Directory with genesis.msgpack and an administrator's client.key.")
 @timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
 @RESULT

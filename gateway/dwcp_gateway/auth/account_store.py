@@ -48,7 +48,9 @@ NO_ADMIN: Final = (
     "the gateway's client may not read the cluster's users: give it `admin: true` in spec.access, "
     "or start the gateway with --users"
 )
-DAMAGED: Final = "the cluster's users are damaged: run `dwcp disable-auth`, and create them again"
+DAMAGED: Final = (
+    "the cluster's users are damaged: run `dwcp gateway disable-auth`, and create them again"
+)
 IN_A_FILE: Final = "users are defined in a file: change it, or start the gateway without --users"
 _log = logging.getLogger(__name__)
 

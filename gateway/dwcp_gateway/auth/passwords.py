@@ -46,7 +46,7 @@ def matches(password: str, stored: str) -> bool:
     """Check a password. A wrong one takes as long as the right one. Raises BadHashError."""
     parts = _FORM.fullmatch(stored)
     if parts is None:
-        raise BadHashError("is not a password hash: create one with `dwcp gateway-user`")
+        raise BadHashError("is not a password hash: create one with `dwcp gateway user`")
     n, r, p = (int(number) for number in parts.groups()[:3])
     try:
         salt, wanted = _bytes(parts[4]), _bytes(parts[5])

@@ -77,7 +77,7 @@ class GatewayUsers(Model):
     """The gateways' individual users."""
 
     secret_name: SecretName
-    """A Secret whose key `users` contains a line for each user, as `dwcp gateway-user` prints it.
+    """A Secret whose key `users` contains a line for each user, as `dwcp gateway user` prints it.
     Only these users can use the gateways. Changes take effect without a restart. If the gateways'
     client is an administrator, the users are also copied to the cluster's stored users."""
     clients: Annotated[tuple[Label, ...], Field(strict=False, max_length=CLIENTS_MAX), Unique] = ()

@@ -1,8 +1,8 @@
 """Compares predicted latencies (consensus/modes/predict.py) with those of the simulated engine.
 
 Members and a client are placed at random sites. Links have jitter, and disks need time to sync. As
-in `dwcp predict`, the prediction knows only the mean delay of each link and the time of a sync. It
-is compared with the median latency of a client that writes again and again.
+in `dwcp links predict`, the prediction knows only the mean delay of each link and the time of a
+sync. It is compared with the median latency of a client that writes again and again.
 """
 
 from __future__ import annotations

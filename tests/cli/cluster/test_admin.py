@@ -1,4 +1,4 @@
-"""`dwcp admin` starts epochs, and `dwcp verify-chain` verifies their records."""
+"""`dwcp admin` starts epochs, and `dwcp admin verify-chain` verifies their records."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Pa
     assert "nothing is held" in shared.here("admin force-mode", "release")
     anchor = tmp_path / "anchor.json"
     anchor.write_text(shared.here("admin anchor"))
-    rows = json.loads(shared.here("verify-chain", "--anchor", str(anchor), "-o", "json"))
+    rows = json.loads(shared.here("admin verify-chain", "--anchor", str(anchor), "-o", "json"))
     assert [row["held"] for row in rows[epoch + 1 : epoch + 5]] == ["-", "raft", "pbft", "-"]
     anchor.write_text(json.dumps({**json.loads(anchor.read_text()), "epoch": epoch}))
-    assert "not the admin's" in shared.refused("verify-chain", "--anchor", str(anchor))
+    assert "not the admin's" in shared.refused("admin verify-chain", "--anchor", str(anchor))
     shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == epoch + 4)
 
 
-@pytest.mark.parametrize("command", ["admin refresh", "admin anchor", "verify-chain", "links"])
+@pytest.mark.parametrize(
+    "command", ["admin refresh", "admin anchor", "admin verify-chain", "links"]
+)
 def test_without_a_cluster_the_exit_code_is_3(cluster: Local, command: str) -> None:
     assert "name its directory with --data" in cluster.refused(command, code=3)

@@ -111,7 +111,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "restore" in dwcp("get", "--data", third, "after")
         assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
         assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
-        chain = dwcp("verify-chain", "--data", third)
+        chain = dwcp("admin", "verify-chain", "--data", third)
         assert "quorum lost: the volumes of small-0, small-1 prove" in chain
     finally:
         for data in (old, new, third):

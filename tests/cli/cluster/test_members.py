@@ -145,7 +145,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
     assert "spy" not in cluster.here("admin client list")
 
     assert "not the one in force" in thief.refused("admin refresh")
-    assert "get a new anchor" in cluster.refused("verify-chain", "--anchor", str(anchor))
+    assert "get a new anchor" in cluster.refused("admin verify-chain", "--anchor", str(anchor))
     refusal = thief.refused("backup create", "--to", str(stolen), "--timeout", "1", code=4)
     assert "not signed by this cluster's admin" in refusal
 
@@ -155,7 +155,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
     shutil.copy(cluster.root / "admin.key", stolen / "admin.next.key")
     thief.here("backup create", "--to", str(stolen))
     anchor.write_text(cluster.here("admin anchor"))
-    cluster.here("verify-chain", "--anchor", str(anchor))
+    cluster.here("admin verify-chain", "--anchor", str(anchor))
     assert len(cluster.status()["adminKey"]["foreignChanges"]) == 1
 
 
@@ -190,7 +190,7 @@ def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_pa
 
 def test_a_number_of_members_that_is_not_3f_plus_1_is_refused(shared: Local) -> None:
     assert "spec.replicas=5 is not 3f+1: use 4 or 7" in shared.refused("scale", "--replicas=5")
-    assert "spec.replicas=5 is not 3f+1" in shared.refused("admin add", "1")
+    assert "spec.replicas=5 is not 3f+1" in shared.refused("scale", "--replicas", "5")
     assert "spec.replicas=3 is not 3f+1" in shared.refused("admin remove", shared.names()[0])
 
 

@@ -21,7 +21,7 @@ NO_RESULT.add("backup keygen")  # only writes the file that it is given
 
 
 def predict(output: str) -> str:
-    result = CliRunner().invoke(dwcp, ["predict", "-f", str(SITES), "-o", output])
+    result = CliRunner().invoke(dwcp, ["links", "predict", "-f", str(SITES), "-o", output])
     assert result.exit_code == 0, result.output
     return result.stdout
 

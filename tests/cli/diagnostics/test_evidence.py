@@ -60,7 +60,7 @@ def run(folder: Path, proofs: object, *arguments: str) -> Result:
     (folder / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(signed))
     (folder / "proofs.json").write_text(json.dumps({"proofs": proofs}))
     file = str(folder / "proofs.json")
-    return CliRunner().invoke(evidence, ["--data", str(folder), "verify", file, *arguments])
+    return CliRunner().invoke(evidence, ["verify", file, "--data", str(folder), *arguments])
 
 
 def exported(proof: Equivocation, member: str) -> dict[str, str]:
@@ -130,7 +130,7 @@ def verify_later_lie(
     (folder / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(signed))
     (folder / "proofs.json").write_text(json.dumps(tree))
     file = str(folder / "proofs.json")
-    return CliRunner().invoke(evidence, ["--data", str(folder), "verify", file, *arguments])
+    return CliRunner().invoke(evidence, ["verify", file, "--data", str(folder), *arguments])
 
 
 @pytest.mark.parametrize("stored", [False, True], ids=["in-the-file", "in-the-directory"])
@@ -207,4 +207,4 @@ def test_a_missing_genesis_says_what_to_do(tmp_path: Path) -> None:
 def test_an_honest_cluster_has_no_proofs_to_export(shared: Local, tmp_path: Path) -> None:
     file = tmp_path / "proofs.json"
     assert shared.here("evidence", "--export", str(file)) == "no member is proven to have lied\n"
-    assert "holds no proof" in shared.refused("evidence", "verify", str(file))
+    assert "holds no proof" in shared.refused("evidence verify", str(file))

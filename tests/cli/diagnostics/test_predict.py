@@ -1,4 +1,4 @@
-"""`dwcp predict` prints a table for a file of sites, or an error that explains the fix."""
+"""`dwcp links predict` prints a table for a file of sites, or an error that explains the fix."""
 
 from __future__ import annotations
 

@@ -185,9 +185,9 @@ async def test_damaged_accounts_lock_everyone_out_until_disable_auth(tmp_path: P
     async with cluster(tmp_path) as members:
         await members.admin.execute(AccountsSetRequest(1, enabled=True, data=b"{"))
         gateway = await members.gateway()
-        assert "dwcp disable-auth" in (await gateway.call("kv/range", key=KEY))["message"]
+        assert "dwcp gateway disable-auth" in (await gateway.call("kv/range", key=KEY))["message"]
         for _ in range(2):  # the second time, root's password is lost
-            words = ["disable-auth", "--data", str(tmp_path)]
+            words = ["gateway", "disable-auth", "--data", str(tmp_path)]
             done = await asyncio.to_thread(CliRunner().invoke, command, words)
             assert done.exit_code == 0, done.output
             await gateway.becomes(0, "kv/range", key=KEY)

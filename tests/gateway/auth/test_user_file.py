@@ -253,7 +253,7 @@ async def test_seeding_leaves_damaged_accounts_locked(
     await members.gateway(file=lines(boss="app"))
     await until(lambda: "are damaged" in caplog.text, what="it gives up")
     plain = await members.gateway()
-    assert "dwcp disable-auth" in (await plain.call("kv/range", key=CI))["message"]
+    assert "dwcp gateway disable-auth" in (await plain.call("kv/range", key=CI))["message"]
 
 
 # --- the file ------------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ async def test_seeding_leaves_damaged_accounts_locked(
     [
         ("ann", "line 1 is not NAME:CLIENT:HASH"),
         ("\nann:other:", "line 2: 'ann' acts as 'other', whose key is missing: use one of web"),
-        ("ann:web:secret", "dwcp gateway-user"),
+        ("ann:web:secret", "dwcp gateway user"),
         ("ann:web:scrypt$3$8$5$" + "a" * 22 + "$" + "a" * 43, "is not a password hash"),
         ("*:web:x", "cannot have a password"),
         ("ann:web:\nann:web:", "line 2: 'ann' is listed twice"),
@@ -278,16 +278,20 @@ def test_an_invalid_line_is_reported_with_its_number_and_the_fix(text: str, mess
 
 
 def test_gateway_user_prints_a_line_without_the_password() -> None:
-    done = CliRunner().invoke(command, ["gateway-user", "ann", "--client", "web"], input="secret\n")
+    done = CliRunner().invoke(
+        command, ["gateway", "user", "ann", "--client", "web"], input="secret\n"
+    )
     assert done.exit_code == 0, done.output
     assert "secret" not in done.output
     user = read_users(done.output, ("web",))["ann"]
     assert (user.client, matches("secret", user.password)) == ("web", True)
-    done = CliRunner().invoke(command, ["gateway-user", "ci", "--client", "web", "--certificate"])
+    done = CliRunner().invoke(
+        command, ["gateway", "user", "ci", "--client", "web", "--certificate"]
+    )
     assert done.output == "ci:web:\n"
-    done = CliRunner().invoke(command, ["gateway-user", "a:b", "--client", "web"], input="x\n")
+    done = CliRunner().invoke(command, ["gateway", "user", "a:b", "--client", "web"], input="x\n")
     assert done.exit_code == 2
-    done = CliRunner().invoke(command, ["gateway-user", "ann", "--client", "web"], input="")
+    done = CliRunner().invoke(command, ["gateway", "user", "ann", "--client", "web"], input="")
     assert (done.exit_code, "standard input" in done.output) == (2, True)
 
 

@@ -44,7 +44,9 @@ def test_a_lost_quorum_is_recovered_and_the_genesis_records_the_accepted_loss(
     rescued.start_client(image)
     assert rescued.get("before") == "the loss"
     rescued.put("after", "the loss")
-    assert LOSS in rescued.dwcp("verify-chain"), "all its members have signed what may be lost"
+    assert LOSS in rescued.dwcp("admin", "verify-chain"), (
+        "all its members have signed what may be lost"
+    )
     reliability.note(
         "quorum lost for good, begun again from the survivors",
         None,

@@ -42,7 +42,7 @@ class Cluster:
     def user(self, name: str, password: str) -> str:
         """A line for the gateway's user file."""
         return subprocess.run(
-            [*DWCP, "gateway-user", name, "--client", "default"],
+            [*DWCP, "gateway", "user", name, "--client", "default"],
             input=f"{password}\n",
             capture_output=True,
             text=True,
