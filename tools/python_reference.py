@@ -17,6 +17,8 @@ from dwcp.crdt import Transaction
 
 CLASSES: Final[tuple[type, ...]] = (
     dwcp.Client,
+    dwcp.Scan,
+    dwcp.Key,
     dwcp.Watch,
     dwcp.Lease,
     dwcp.SyncClient,

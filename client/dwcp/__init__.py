@@ -46,7 +46,9 @@ if TYPE_CHECKING:
         TxnResult,
         WatchResponse,
     )
+    from dwcp.scan import Scan
     from dwcp.sync import SyncClient
+    from dwcp.txn import Condition, Delete, Get, Key, Op, Put, Txn
     from dwcp.watch import Watch
     from dwcp.wire.codes import Code
     from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
@@ -76,7 +78,9 @@ __all__ = [
     "Code",
     "Compacted",
     "Compare",
+    "Condition",
     "DWCPError",
+    "Delete",
     "DeleteRangeRequest",
     "DeleteResult",
     "Doc",
@@ -86,9 +90,11 @@ __all__ = [
     "EpochRecord",
     "ExecuteResult",
     "Failure",
+    "Get",
     "Grant",
     "Header",
     "Indeterminate",
+    "Key",
     "KeyFileError",
     "KeyValue",
     "Lease",
@@ -98,17 +104,21 @@ __all__ = [
     "Limits",
     "NotEnoughReplies",
     "NotExecuted",
+    "Op",
+    "Put",
     "PutRequest",
     "PutResult",
     "RangeRequest",
     "RangeResult",
     "Refused",
+    "Scan",
     "SignedGenesis",
     "StatusResult",
     "StrategyRule",
     "SyncClient",
     "TimedOut",
     "TooLarge",
+    "Txn",
     "TxnRequest",
     "TxnResult",
     "Watch",
@@ -126,6 +136,8 @@ _HOMES = (
     "dwcp.wire.records",
     "dwcp.identity",
     "dwcp.lease",
+    "dwcp.scan",
+    "dwcp.txn",
     "dwcp._session.operation_queue",
     "dwcp.client",
     "dwcp.sync",

@@ -8,12 +8,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
-from dwcp._client.calls import Calls
+from dwcp._arguments import checked
+from dwcp._client.admin_calls import AdminCalls
 from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
 from dwcp._client.driver import Driver
 from dwcp._session.operation_queue import Limits
 from dwcp.identity import Ed25519Signer
-from dwcp.keys import as_bytes
+from dwcp.keys import key_range
 from dwcp.watch import Watch
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
@@ -25,7 +26,8 @@ if TYPE_CHECKING:  # imported on first use: most programs have no documents
 DEADLINE_MS: Final = 30_000
 
 
-class Client(Calls):
+@checked
+class Client(AdminCalls):
     """A connection to a whole cluster. It accepts only answers that enough members have signed.
 
     Create a client with `from_directory` or `connect`, and use it in `async with`. It belongs to
@@ -188,19 +190,21 @@ class Client(Calls):
 
     def watch(
         self,
-        key: str | bytes,
+        key: str | bytes | None = None,
         range_end: str | bytes = b"",
         *,
+        prefix: str | bytes | None = None,
         start_revision: int = 0,
         filters: Sequence[Filter] = (),
         prev_kv: bool = False,
         progress: bool = False,
     ) -> Watch:
-        """Watch one key, or a range of keys, for changes.
+        """Watch one key, a prefix or a range of keys for changes.
 
         Args:
             key: The key, or the first key of the range. Empty means the lowest possible key.
             range_end: The first key after the range, as in `range`. Empty means only `key`.
+            prefix: Instead of `key`: watch all keys that start with this. "" means all keys.
             start_revision: The first revision to report. 0 starts with the next change.
             filters: The kinds of events to leave out: `"NOPUT"`, `"NODELETE"`.
             prev_kv: Whether events include the key's previous version, unless it is compacted.
@@ -215,7 +219,7 @@ class Client(Calls):
             TooLarge: If the two keys together are larger than 1.5 MiB.
 
         Example:
-            >>> async with client.watch("config/", dwcp.prefix_end("config/")) as watch:
+            >>> async with client.watch(prefix="config/") as watch:
             ...     await client.put("config/colour", "blue")
             ...     async for response in watch:
             ...         print([(event.type, event.kv.key) for event in response.events])
@@ -223,8 +227,7 @@ class Client(Calls):
             [('PUT', b'config/colour')]
         """
         subscription = self._driver.watch(
-            as_bytes(key),
-            as_bytes(range_end),
+            *key_range(key, range_end, prefix),
             start_revision=start_revision,
             filters=filters,
             prev_kv=prev_kv,

@@ -3,7 +3,7 @@
 DWCPError
 ├── NotExecuted            the operation changed nothing
 │   ├── Refused            the cluster refused; `code` is a gRPC status `Code`, as etcd uses it
-│   │   ├── Compacted      the watch's revision was compacted
+│   │   ├── Compacted      the revision that a watch or a scan needs was compacted
 │   │   └── TooLarge       the operation is larger than the cluster accepts
 │   ├── Busy               this client's own queue is full
 │   └── TimedOut           the deadline passed before the operation left this client
@@ -39,13 +39,17 @@ class Refused(NotExecuted):
 
 
 class Compacted(Refused):
-    """The watch's next events were compacted. A new watch can start at `compact_revision`."""
+    """A watch or a scan needs a compacted revision. The oldest one left is `compact_revision`."""
 
-    def __init__(self, compact_revision: int) -> None:
+    def __init__(
+        self,
+        compact_revision: int,
+        advice: str = "read the keys again and watch from the revision of that answer on",
+    ) -> None:
         super().__init__(
             Code.OUT_OF_RANGE,
             f"etcdserver: mvcc: required revision has been compacted (at {compact_revision}): "
-            "read the keys again and watch from the revision of that answer on",
+            + advice,
         )
         self.compact_revision = compact_revision
 

@@ -2,6 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct, structs
+
+from dwcp.wire.operations import MAX_TXN_DEPTH
+
+_T = TypeVar("_T")
+_TEXTS: Final = frozenset({"key", "value", "range_end"})
+_PARTS: Final = frozenset({"compare", "success", "failure", "grants"})
+
 
 def prefix_end(prefix: str | bytes) -> bytes:
     r"""Compute the `range_end` that selects all keys with a prefix.
@@ -31,3 +41,27 @@ def as_bytes(text: str | bytes) -> bytes:
     if isinstance(text, (bytes, bytearray, memoryview)):
         return bytes(text)
     raise TypeError(f"a key or value must be str or bytes, not {type(text).__name__}")
+
+
+def key_range(
+    key: str | bytes | None, range_end: str | bytes, prefix: str | bytes | None
+) -> tuple[bytes, bytes]:
+    """A request's `key` and `range_end`. Raises TypeError unless either key or prefix is given."""
+    if prefix is None and key is not None:
+        return as_bytes(key), as_bytes(range_end)
+    if prefix is None or key is not None or range_end:
+        raise TypeError('give either a key or a prefix, such as prefix="users/"')
+    return as_bytes(prefix) or b"\0", prefix_end(prefix)
+
+
+def with_bytes(message: _T, depth: int = 0) -> _T:
+    """Encode the keys and values that are strings, in one of etcd's requests or in an Access."""
+    if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:  # the session refuses these
+        return message
+    changes: dict[str, Any] = {}
+    for name in message.__struct_fields__:
+        if name in _TEXTS and isinstance(text := getattr(message, name), str):
+            changes[name] = text.encode()
+        elif name in _PARTS and isinstance(parts := getattr(message, name), (tuple, list)):
+            changes[name] = tuple(with_bytes(part, depth + 1) for part in parts)
+    return structs.replace(message, **changes) if changes else message

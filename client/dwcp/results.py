@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
-from dwcp.wire.operations import KeyValue, Result, StatusResponse
+from dwcp.keys import as_bytes
+from dwcp.wire.operations import (
+    DeleteRangeResponse,
+    KeyValue,
+    RangeResponse,
+    Result,
+    StatusResponse,
+    TxnResponse,
+)
 from dwcp.wire.operations import TxnResult as TxnStep
 from dwcp.wire.watch import WatchEvent
 
@@ -99,12 +109,12 @@ class ExecuteResult(Struct, frozen=True):
 
 
 class TxnResult(Struct, frozen=True):
-    """The result of `txn`.
+    """The result of `txn`. It is true if the transaction succeeded.
 
     Attributes:
         header: The cluster and the revision of the answer.
-        succeeded: Whether all comparisons held.
-        responses: The response to each operation of the branch that ran, in order.
+        succeeded: Whether all conditions held, so that `then` ran instead of `otherwise`.
+        responses: etcd's response to each operation of the branch that ran, in order.
     """
 
     header: Header
@@ -115,6 +125,47 @@ class TxnResult(Struct, frozen=True):
     def revision(self) -> int:
         """The store's revision after the transaction."""
         return self.header.revision
+
+    @property
+    def kvs(self) -> tuple[KeyValue, ...]:
+        """The keys that the `Get` operations returned, in the order of the operations."""
+        steps = _flattened(self.responses)
+        return tuple(kv for step in steps if isinstance(step, RangeResponse) for kv in step.kvs)
+
+    @property
+    def deleted(self) -> int:
+        """The number of keys that the `Delete` operations deleted."""
+        steps = _flattened(self.responses)
+        return sum(step.deleted for step in steps if isinstance(step, DeleteRangeResponse))
+
+    def get(self, key: str | bytes) -> KeyValue | None:
+        """Find a key that the transaction read.
+
+        Args:
+            key: The key.
+
+        Returns:
+            The `KeyValue` that was read last. None if the key does not exist, or no `Get` of the
+            executed branch asked for it.
+
+        Raises:
+            Nothing.
+
+        Example:
+            >>> await client.put("a", "1")
+            >>> both = await client.txn(then=[dwcp.Get("a"), dwcp.Get("b")])
+            >>> both.get("a").value, both.get("b")
+            (b'1', None)
+        """
+        return {kv.key: kv for kv in self.kvs}.get(as_bytes(key))
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+def _flattened(steps: tuple[TxnStep, ...]) -> Iterator[TxnStep]:
+    for step in steps:
+        yield from _flattened(step.responses) if isinstance(step, TxnResponse) else (step,)
 
 
 class LeaseResult(Struct, frozen=True):

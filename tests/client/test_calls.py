@@ -50,10 +50,10 @@ async def test_a_transaction_creates_one_revision_and_reports_it(client: Client)
     assert isinstance(read, RangeResponse)
     assert [kv.value for kv in read.kvs] == [b"me"]
     assert put.revision == 3
-    gone = await client.txn(success=[DeleteRangeRequest(b"a", b"z")])
+    gone = await client.txn(then=[DeleteRangeRequest(b"a", b"z")])
     assert gone.revision == 4
     with pytest.raises(errors.Refused, match="duplicate key") as refused:
-        await client.txn(success=[PutRequest(b"a"), PutRequest(b"a")])
+        await client.txn(then=[PutRequest(b"a"), PutRequest(b"a")])
     assert refused.value.code == Code.INVALID_ARGUMENT
 
 
@@ -69,8 +69,8 @@ async def test_a_serializable_transaction_of_reads_skips_the_log(
     assert isinstance(read, RangeResponse)
     assert (outcome.succeeded, read.kvs[0].value, outcome.revision) == (True, b"v", 2)
     assert loopback.operations() == ordered
-    await client.txn(success=[old, RangeRequest(b"k")])
-    await client.txn(success=[old], failure=[PutRequest(b"k", b"w")])
+    await client.txn(then=[old, RangeRequest(b"k")])
+    await client.txn(then=[old], otherwise=[PutRequest(b"k", b"w")])
     assert loopback.operations() == ordered + 2, "not everything in them may be old"
 
 
@@ -145,7 +145,7 @@ def _use(loopback: Loopback) -> None:
         granted = client.lease_grant(60, 5)
         assert client.lease_keep_alive(granted.id).ttl_s == 60
         client.lease_revoke(5)
-        assert client.txn(success=[PutRequest(b"b", b"2")]).succeeded
+        assert client.txn(then=[PutRequest(b"b", b"2")]).succeeded
         client.compact(client.store_status().header.revision)
         with client.watch("c") as watch:
             client.put("c", "3")

@@ -165,7 +165,7 @@ WRONG: dict[str, tuple[Callable[[Any], Any], type[Exception]]] = {
     "a number as flag": (lambda c: c.put("k", "v", prev_kv=1), TypeError),
     "a fraction as limit": (lambda c: c.range("k", limit=1.5), TypeError),
     "an object as limit": (lambda c: c.range("k", limit=object()), TypeError),
-    "text in a transaction": (lambda c: c.txn([], [PutRequest("k", "v")]), TypeError),
+    "a number in a transaction": (lambda c: c.txn([], [PutRequest("k", 5)]), TypeError),
     "no operation": (lambda c: c.execute(("put", b"k")), TypeError),
     "text as timeout": (lambda c: c.put("k", "v", timeout_ms="1"), TypeError),
     "a watch with a number as flag": (lambda c: c.watch("k", prev_kv=1), TypeError),

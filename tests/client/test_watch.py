@@ -88,7 +88,7 @@ async def test_one_liar_changes_nothing_that_is_delivered(
     async with client.watch("k", prefix_end("k")) as watch:
         for i in range(5):
             steps = [PutRequest(b"k%d" % j, b"%d" % i) for j in range(3)]
-            await client.txn(success=steps)
+            await client.txn(then=steps)
         wanted = [(i + 2, [("PUT", b"k%d" % j, b"%d" % i) for j in range(3)]) for i in range(5)]
         assert shown(await take(watch, 5)) == wanted
         if lie is not compacted:  # a member may really have compacted what others still have
@@ -262,7 +262,7 @@ async def test_a_revision_that_spans_several_pages_is_delivered_whole(
 
     async with client.watch("k", prefix_end("k"), start_revision=1) as watch:
         steps = [PutRequest(b"k%d" % i, b"v") for i in range(7)]
-        await client.txn(success=steps)
+        await client.txn(then=steps)
         await client.put("other", "x")
         (response,) = await take(watch, 1)
         assert [event.kv.key for event in response.events] == [b"k%d" % i for i in range(7)]

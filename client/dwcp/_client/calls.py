@@ -1,4 +1,4 @@
-"""The methods of `Client` that send one request and wait for its answer.
+"""The methods of `Client` for keys, transactions and leases.
 
 Tests run the examples in these docstrings, and `make reference` publishes them.
 """
@@ -6,9 +6,11 @@ Tests run the examples in these docstrings, and `make reference` publishes them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import overload
 
+from dwcp._arguments import checked
 from dwcp._client.driver import Driver
-from dwcp.keys import as_bytes
+from dwcp.keys import as_bytes, key_range
 from dwcp.lease import Lease
 from dwcp.results import (
     DeleteResult,
@@ -19,25 +21,13 @@ from dwcp.results import (
     LeaseTimeToLiveResult,
     PutResult,
     RangeResult,
-    StatusResult,
     TxnResult,
 )
-from dwcp.wire.documents.strategies import (
-    DocumentSettings,
-    StrategiesGetRequest,
-    StrategiesResponse,
-    StrategiesSetRequest,
-)
+from dwcp.scan import Scan
+from dwcp.txn import Condition, Op, request_of, transaction
 from dwcp.wire.operations import (
-    Access,
-    AccessGetRequest,
-    AccessGetResponse,
-    AccessSetRequest,
-    AccessSetResponse,
     Command,
     CommandResult,
-    CompactionRequest,
-    CompactionResponse,
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -57,16 +47,14 @@ from dwcp.wire.operations import (
     PutResponse,
     RangeRequest,
     RangeResponse,
-    StatusRequest,
-    StatusResponse,
     TxnOperation,
-    TxnRequest,
     TxnResponse,
 )
 
 
+@checked
 class Calls:
-    """The base class of `Client`."""
+    """The calls that most programs need. `Client` inherits them."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -111,21 +99,52 @@ class Calls:
         header, result = await self._driver.ask(request, PutResponse, timeout_ms)
         return PutResult(header, result.prev_kv)
 
+    @overload
     async def get(
-        self, key: str | bytes, *, serializable: bool = False, timeout_ms: int | None = None
-    ) -> KeyValue | None:
-        """Read one key.
+        self,
+        key: str | bytes,
+        *,
+        revision: int = 0,
+        serializable: bool = False,
+        timeout_ms: int | None = None,
+    ) -> KeyValue | None: ...
+
+    @overload
+    async def get(
+        self,
+        *,
+        prefix: str | bytes,
+        revision: int = 0,
+        serializable: bool = False,
+        timeout_ms: int | None = None,
+    ) -> list[KeyValue]: ...
+
+    async def get(
+        self,
+        key: str | bytes | None = None,
+        *,
+        prefix: str | bytes | None = None,
+        revision: int = 0,
+        serializable: bool = False,
+        timeout_ms: int | None = None,
+    ) -> KeyValue | list[KeyValue] | None:
+        """Read one key, or all keys with a prefix.
 
         Args:
             key: The key.
+            prefix: Instead of `key`: read all keys that start with this. "" means all keys.
+            revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
-            The key's `KeyValue`, or None if the key does not exist.
+            The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
+            `KeyValue` in ascending order, all from one revision. If they may not fit in memory, use
+            `scan`.
 
         Raises:
-            Refused: If the key is empty, or this client may not read it.
+            Refused: If the key is empty, `revision` is compacted or in the future, or this client
+                may not read the keys.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
@@ -134,15 +153,66 @@ class Calls:
             b'blue'
             >>> await client.get("size") is None
             True
+            >>> [kv.key for kv in await client.get(prefix="col")]
+            [b'colour']
         """
-        matching = await self.range(key, serializable=serializable, timeout_ms=timeout_ms)
-        return matching.kvs[0] if matching.kvs else None
+        span = key_range(key, b"", prefix)
+        request = RangeRequest(*span, revision=revision, serializable=serializable)
+        if prefix is not None:
+            return [kv async for kv in Scan(self._driver.ask, request, timeout_ms)]
+        _, result = await self._driver.ask(request, RangeResponse, timeout_ms)
+        return result.kvs[0] if result.kvs else None
+
+    def scan(
+        self,
+        key: str | bytes | None = None,
+        range_end: str | bytes = b"",
+        *,
+        prefix: str | bytes | None = None,
+        revision: int = 0,
+        keys_only: bool = False,
+        serializable: bool = False,
+        timeout_ms: int | None = None,
+    ) -> Scan:
+        """Iterate over any number of keys, in ascending order. All come from one revision.
+
+        Args:
+            key: The first key.
+            range_end: The first key after the range, as in `range`.
+            prefix: Instead of `key`: read all keys that start with this. "" means all keys.
+            revision: Read the keys as they were at this revision. 0 means the newest.
+            keys_only: Whether to leave out the values.
+            serializable: Whether to accept a revision that may be stale. See `range`.
+            timeout_ms: How long to wait for each page, in milliseconds. None uses the client's
+                `deadline_ms`.
+
+        Returns:
+            A `Scan`. Read it with `async for`. It fetches pages as you need them.
+
+        Raises:
+            Compacted: While you iterate, if the revision has been compacted.
+            DWCPError: While you iterate, any error of `range`.
+
+        Example:
+            >>> for name in ("ann", "bob"):
+            ...     await client.put(f"users/{name}", "active")
+            >>> async for kv in client.scan(prefix="users/"):
+            ...     print(kv.key, kv.value)
+            b'users/ann' b'active'
+            b'users/bob' b'active'
+        """
+        span = key_range(key, range_end, prefix)
+        request = RangeRequest(
+            *span, revision=revision, keys_only=keys_only, serializable=serializable
+        )
+        return Scan(self._driver.ask, request, timeout_ms)
 
     async def range(
         self,
-        key: str | bytes,
+        key: str | bytes | None = None,
         range_end: str | bytes = b"",
         *,
+        prefix: str | bytes | None = None,
         limit: int = 0,
         revision: int = 0,
         keys_only: bool = False,
@@ -150,18 +220,18 @@ class Calls:
         serializable: bool = False,
         timeout_ms: int | None = None,
     ) -> RangeResult:
-        r"""Read the keys from `key` up to, but not including, `range_end`.
+        r"""Read the keys from `key` up to, but not including, `range_end`, in one request.
 
         Reads are linearizable by default: they show every write that had finished before the read
-        began.
+        began. For a range that may be too large for one answer, use `scan`.
 
         Args:
-            key: The first key. To read all keys, use `b"\0"` here and as `range_end`.
+            key: The first key.
             range_end: The first key after the range. Empty means only `key`, and `b"\0"` means
-                no upper bound. To read a prefix, use `prefix_end(key)`.
+                no upper bound.
+            prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             limit: The maximum number of keys to return. 0 means no limit.
-            revision: Read the keys as they were at this revision. 0 means the newest. To read
-                consistent pages, pass the first page's revision for the others.
+            revision: Read the keys as they were at this revision. 0 means the newest.
             keys_only: Whether to leave out the values.
             count_only: Whether to return only the number of keys.
             serializable: Whether to accept a result that may be stale. f+1 members still confirm
@@ -180,18 +250,14 @@ class Calls:
         Example:
             >>> for name in ("ann", "bob", "eve"):
             ...     await client.put(f"users/{name}", "active")
-            >>> end = dwcp.prefix_end("users/")
-            >>> page = await client.range("users/", end, limit=2)
+            >>> page = await client.range(prefix="users/", limit=2)
             >>> [kv.key for kv in page.kvs], page.more, page.count
             ([b'users/ann', b'users/bob'], True, 3)
-            >>> await client.delete("users/eve")
-            >>> rest = await client.range(page.kvs[-1].key + b"\0", end, revision=page.revision)
-            >>> [kv.key for kv in rest.kvs]
-            [b'users/eve']
+            >>> (await client.range("users/b", "users/z", count_only=True)).count
+            2
         """
         request = RangeRequest(
-            as_bytes(key),
-            as_bytes(range_end),
+            *key_range(key, range_end, prefix),
             limit=limit,
             revision=revision,
             keys_only=keys_only,
@@ -203,17 +269,19 @@ class Calls:
 
     async def delete(
         self,
-        key: str | bytes,
+        key: str | bytes | None = None,
         range_end: str | bytes = b"",
         *,
+        prefix: str | bytes | None = None,
         prev_kv: bool = False,
         timeout_ms: int | None = None,
     ) -> DeleteResult:
-        """Delete one key, or a range of keys in one revision.
+        """Delete one key, or several keys in one revision.
 
         Args:
             key: The key, or the first key of the range.
             range_end: The first key after the range, as in `range`. Empty means only `key`.
+            prefix: Instead of `key`: delete all keys that start with this. "" means all keys.
             prev_kv: Whether to return the deleted keys with their values.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
@@ -228,18 +296,19 @@ class Calls:
         Example:
             >>> await client.put("jobs/1", "done")
             >>> await client.put("jobs/2", "done")
-            >>> (await client.delete("jobs/", dwcp.prefix_end("jobs/"))).deleted
+            >>> (await client.delete(prefix="jobs/")).deleted
             2
         """
-        request = DeleteRangeRequest(as_bytes(key), as_bytes(range_end), prev_kv=prev_kv)
+        request = DeleteRangeRequest(*key_range(key, range_end, prefix), prev_kv=prev_kv)
         header, result = await self._driver.ask(request, DeleteRangeResponse, timeout_ms)
         return DeleteResult(header, result.deleted, result.prev_kvs)
 
-    async def command(self, payload: bytes, *, timeout_ms: int | None = None) -> bytes:
+    async def command(self, payload: str | bytes, *, timeout_ms: int | None = None) -> bytes:
         """Execute a command of the cluster's custom state machine.
 
         Args:
-            payload: The command. Only the state machine interprets it.
+            payload: The command. Only the state machine interprets it. A string is encoded as
+                UTF-8.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -255,19 +324,19 @@ class Calls:
             >>> await client.command(msgspec.msgpack.encode(["balance", "ann"]))
             b'0'
         """
-        _, result = await self._driver.ask(Command(payload), CommandResult, timeout_ms)
+        _, result = await self._driver.ask(Command(as_bytes(payload)), CommandResult, timeout_ms)
         return result.payload
 
     async def execute(
-        self, *operations: Operation | bytes, timeout_ms: int | None = None
+        self, *operations: Op | Operation | bytes, timeout_ms: int | None = None
     ) -> ExecuteResult:
         """Send several operations together. They run in order, but not as a transaction.
 
         Other clients' operations may run between them. If one is refused, the others still run.
 
         Args:
-            *operations: 1 to 1,024 requests, such as `PutRequest` or `RangeRequest`. Their keys
-                and values must be bytes. Plain bytes are a payload for `command`.
+            *operations: 1 to 1,024 operations: `Put`, `Get`, `Delete`, `Txn`, or etcd's requests.
+                Plain bytes are a payload for `command`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -280,37 +349,39 @@ class Calls:
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
-            >>> done = await client.execute(dwcp.PutRequest(b""), dwcp.PutRequest(b"a", b"1"))
+            >>> done = await client.execute(dwcp.Put("", "0"), dwcp.Put("a", "1"))
             >>> done.results[0].message
             'etcdserver: key is not provided'
             >>> (await client.get("a")).value
             b'1'
         """
-        sent = tuple(Command(one) if isinstance(one, bytes) else one for one in operations)
+        sent = tuple(
+            Command(one) if isinstance(one, bytes) else request_of(one) for one in operations
+        )
         answered = await self._driver.execute(sent, timeout_ms)
         return ExecuteResult(self._driver.header_of(answered), answered.results)
 
     async def txn(
         self,
-        compare: Sequence[Compare] = (),
-        success: Sequence[TxnOperation] = (),
-        failure: Sequence[TxnOperation] = (),
+        when: Sequence[Condition | Compare] = (),
+        then: Sequence[Op | TxnOperation] = (),
+        otherwise: Sequence[Op | TxnOperation] = (),
         *,
         timeout_ms: int | None = None,
     ) -> TxnResult:
-        """Execute `success` if every comparison holds, and otherwise `failure`, atomically.
+        """Check conditions and execute operations in one atomic step.
 
         All changes get one revision. If an operation is refused, nothing changes.
 
         Args:
-            compare: The conditions. Without any, `success` is executed.
-            success: Up to 128 requests: `PutRequest`, `RangeRequest`, `DeleteRangeRequest` or a
-                nested `TxnRequest`. Their keys and values must be bytes.
-            failure: The requests to execute if a comparison does not hold.
+            when: The conditions, such as `Key("colour").value == "blue"`.
+            then: The operations to execute if all conditions hold, or there are none: up to 128 of
+                `Put`, `Get`, `Delete` and `Txn`, or of etcd's requests.
+            otherwise: The operations to execute if a condition does not hold.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
-            A `TxnResult` that says which branch ran, with the results of its operations.
+            A `TxnResult` that says which branch ran, with the keys that it read.
 
         Raises:
             Refused: If a branch changes a key twice or has too many operations, this client lacks
@@ -319,66 +390,18 @@ class Calls:
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
-            >>> absent = dwcp.Compare(b"owner", "CREATE", "EQUAL", create_revision=0)
-            >>> (await client.txn([absent], [dwcp.PutRequest(b"owner", b"ann")])).succeeded
-            True
-            >>> second = await client.txn(
-            ...     [absent], [dwcp.PutRequest(b"owner", b"bob")], [dwcp.RangeRequest(b"owner")]
-            ... )
-            >>> second.succeeded, second.responses[0].kvs[0].value
+            >>> for name in ("ann", "bob"):
+            ...     result = await client.txn(
+            ...         when=[dwcp.Key("owner").missing()],
+            ...         then=[dwcp.Put("owner", name)],
+            ...         otherwise=[dwcp.Get("owner")],
+            ...     )
+            >>> result.succeeded, result.get("owner").value
             (False, b'ann')
         """
-        request = TxnRequest(tuple(compare), tuple(success), tuple(failure))
+        request = transaction(when, then, otherwise)
         header, result = await self._driver.ask(request, TxnResponse, timeout_ms)
         return TxnResult(header, result.succeeded, result.responses)
-
-    async def compact(self, revision: int, *, timeout_ms: int | None = None) -> Header:
-        """Discard the history before a revision. The current values stay.
-
-        Args:
-            revision: The oldest revision that can still be read or watched afterwards.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The answer's `Header`.
-
-        Raises:
-            Refused: If the history is already compacted up to `revision`, `revision` is in the
-                future, or this client lacks the admin right.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> old = await client.put("colour", "blue")
-            >>> new = await client.put("colour", "red")
-            >>> await client.compact(new.revision)
-            >>> await client.range("colour", revision=old.revision)
-            Traceback (most recent call last):
-            dwcp.errors.Refused: etcdserver: mvcc: required revision has been compacted
-        """
-        header, _ = await self._driver.ask(
-            CompactionRequest(revision), CompactionResponse, timeout_ms
-        )
-        return header
-
-    async def store_status(self, *, timeout_ms: int | None = None) -> StatusResult:
-        """Get the store's size, quota, last compaction and alarms.
-
-        Args:
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            A `StatusResult`.
-
-        Raises:
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> status = (await client.store_status()).status
-            >>> status.db_size < status.quota_bytes, status.alarms
-            (True, ())
-        """
-        header, result = await self._driver.ask(StatusRequest(), StatusResponse, timeout_ms)
-        return StatusResult(header, result)
 
     # --- leases ------------------------------------------------------------------------------
 
@@ -529,113 +552,6 @@ class Calls:
             LeaseLeasesRequest(), LeaseLeasesResponse, timeout_ms
         )
         return LeasesResult(header, result.leases)
-
-    # --- access ------------------------------------------------------------------------------
-
-    async def access(self, client: bytes, *, timeout_ms: int | None = None) -> Access | None:
-        """Get a client's rights.
-
-        Args:
-            client: That client's public key, 32 bytes.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The `Access` that was set for the key. None means that none was set: a client with
-            this key may do everything.
-
-        Raises:
-            Refused: If `client` does not have 32 bytes.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> key = dwcp.Ed25519Signer.load(Path(".dwcp/client.key"))
-            >>> await client.access(key.public_key) is None
-            True
-        """
-        _, result = await self._driver.ask(AccessGetRequest(client), AccessGetResponse, timeout_ms)
-        return result.access
-
-    async def set_access(
-        self, client: bytes, access: Access | None, *, timeout_ms: int | None = None
-    ) -> Header:
-        """Replace a client's rights. The change also applies to its open watches.
-
-        Keep at least one client with the admin right: nobody else can restore it.
-
-        Args:
-            client: That client's public key, 32 bytes. It need not be a client of the cluster yet.
-            access: The new rights. None allows everything.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The answer's `Header`.
-
-        Raises:
-            Refused: If this client lacks the admin right, `client` does not have 32 bytes, or
-                there are more than 1,024 grants.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> reader = dwcp.Ed25519Signer.generate().public_key
-            >>> grant = dwcp.Grant(b"config/", dwcp.prefix_end("config/"), read=True)
-            >>> await client.set_access(reader, dwcp.Access(grants=(grant,)))
-            >>> (await client.access(reader)).grants == (grant,)
-            True
-        """
-        request = AccessSetRequest(client, access)
-        header, _ = await self._driver.ask(request, AccessSetResponse, timeout_ms)
-        return header
-
-    # --- documents ---------------------------------------------------------------------------
-
-    async def document_settings(self, *, timeout_ms: int | None = None) -> DocumentSettings:
-        """Get the settings of all documents: conflict strategies, retention and quota.
-
-        Args:
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The current `DocumentSettings`.
-
-        Raises:
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> (await client.document_settings()).retention_s  # 0: edits are kept forever
-            0
-        """
-        _, result = await self._driver.ask(StrategiesGetRequest(), StrategiesResponse, timeout_ms)
-        return result.settings
-
-    async def set_document_settings(
-        self, settings: DocumentSettings, *, timeout_ms: int | None = None
-    ) -> Header:
-        """Replace the settings of all documents.
-
-        If the cluster's manifest has `spec.documents`, change that instead: the operator restores
-        its settings.
-
-        Args:
-            settings: The new settings.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The answer's `Header`.
-
-        Raises:
-            Refused: If this client lacks the admin right, a rule is invalid, two rules apply to
-                the same documents and path, or the rules are larger than 32 KiB.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> rule = dwcp.StrategyRule("plans/", "Prefix", path=(), strategy="Manual")
-            >>> await client.set_document_settings(dwcp.DocumentSettings(rules=(rule,)))
-            >>> (await client.document_settings()).rules == (rule,)
-            True
-        """
-        request = StrategiesSetRequest(settings)
-        header, _ = await self._driver.ask(request, StrategiesResponse, timeout_ms)
-        return header
 
 
 def driver_of(client: Calls) -> Driver:

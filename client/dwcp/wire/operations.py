@@ -100,7 +100,7 @@ class Compare(Struct, frozen=True, array_like=True):
     """
 
     key: bytes
-    target: Literal["VERSION", "CREATE", "MOD", "VALUE", "LEASE"] = "VERSION"
+    target: Literal["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
     result: Literal["EQUAL", "GREATER", "LESS", "NOT_EQUAL"] = "EQUAL"
     version: Int64 = 0
     create_revision: Int64 = 0

@@ -183,7 +183,7 @@ def nested(operations: list[Any]) -> TxnRequest:
         RangeRequest(*EVERYTHING, min_mod_revision=2**40),
         RangeRequest(*EVERYTHING, limit=1, sort_order="ASCEND", sort_target="MOD"),
         RangeRequest(b"a", b"b", revision=1),
-        TxnRequest(compare=(Compare(b"0", result="GREATER", range_end=b"9"),)),
+        TxnRequest(compare=(Compare(b"0", "VERSION", result="GREATER", range_end=b"9"),)),
         nested([PutRequest(b"new%d" % number) for number in range(100)]),
         TxnRequest(success=(PutRequest(b"new"), PutRequest(b"large", ignore_value=True))),
     ],

@@ -49,7 +49,7 @@ CASES: list[tuple[Access, Any, bool]] = [
     (READER, TxnRequest((ABSENT,), (RangeRequest(b"a/k"),)), True),
     (READER, TxnRequest((ABSENT,), (), (PutRequest(b"a/k"),)), False),
     (READER, TxnRequest(success=(TxnRequest(failure=(RangeRequest(b"b"),)),)), False),
-    (READER, TxnRequest((Compare(b"b"),)), False),
+    (READER, TxnRequest((Compare(b"b", "VERSION"),)), False),
     (READER, LeaseGrantRequest(60, 9), False),
     (READER, StatusRequest(), True),
     (READER, CompactionRequest(1), False),

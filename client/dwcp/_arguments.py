@@ -1,0 +1,107 @@
+"""Checks the arguments of public methods against their annotations, and raises TypeError.
+
+Without this, a wrong type would fail later and far from its cause, or mean something else: a
+string is a sequence of letters, and every object is true or false.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import abc
+from collections.abc import Callable
+from functools import cache, wraps
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
+
+_Class = TypeVar("_Class", bound=type)
+_ALSO: Final[dict[type, tuple[type, ...]]] = {bytes: (bytearray, memoryview), float: (int,)}
+_COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset)
+
+
+def checked(cls: _Class) -> _Class:
+    """Check the arguments of a class's constructor and public methods at every call.
+
+    The annotations of their parameters must be importable at run time. A coroutine raises the
+    TypeError when it is awaited, before it does anything.
+    """
+    for name, member in list(vars(cls).items()):
+        if name == "__init__" or not name.startswith("_"):
+            if isinstance(member, classmethod):
+                setattr(cls, name, classmethod(_checking(member.__func__)))
+            elif inspect.isfunction(member):
+                setattr(cls, name, _checking(member))
+    return cls
+
+
+def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
+    # The annotations are read at the first call, which keeps the import fast.
+    checker = cache(lambda: _checker(inspect.unwrap(method)))
+
+    def call(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        checker()(args, kwargs)
+        return method(self, *args, **kwargs)
+
+    async def call_async(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        checker()(args, kwargs)
+        return await method(self, *args, **kwargs)
+
+    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+
+
+def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], None]:
+    """A function that checks a call's arguments. It leaves their names and number to Python."""
+    _, *parameters = inspect.signature(method).parameters.values()
+    hints = {one.name: eval(one.annotation, method.__globals__) for one in parameters}  # noqa: S307
+    plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
+    positional = [one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD]
+    rest = [one.name for one in parameters if one.kind is one.VAR_POSITIONAL]
+
+    def look_closer(name: str, value: object) -> None:
+        if not _fits(value, hints[name]):
+            caller = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
+            raise TypeError(
+                f"{caller}(): {name} must be {method.__annotations__[name]}, "
+                f"not {_described(value)}"
+            )
+
+    def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        names = positional + rest * len(args) if rest else positional
+        for name, value in zip(names, args):  # noqa: B905 - a keyword would double the loop's cost
+            if type(value) not in plain[name]:
+                look_closer(name, value)
+        for name, value in kwargs.items():
+            if name in plain and type(value) not in plain[name]:
+                look_closer(name, value)
+
+    return check
+
+
+def _choices(hint: Any) -> tuple[Any, ...]:
+    return get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+
+
+def _fits(value: Any, hint: Any) -> bool:
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin in (Union, UnionType):
+        return type(value) in parts or any(_fits(value, part) for part in parts)
+    if origin is Annotated:
+        return _fits(value, parts[0])
+    if origin is Literal:  # an unknown name is a wrong value, which the method reports
+        return isinstance(value, type(parts[0]))
+    if origin in _COLLECTIONS:
+        is_collection = isinstance(value, origin) and not isinstance(value, (str, bytes))
+        items = parts if origin is tuple and ... not in parts else parts[:1]
+        return is_collection and all(any(_fits(one, item) for item in items) for one in value)
+    kind = origin or hint
+    if kind is Any or not isinstance(kind, type) or getattr(kind, "_is_protocol", False):
+        return True  # such as a type variable
+    if isinstance(value, bool) and kind in (int, float):
+        return False
+    return isinstance(value, (kind, *_ALSO.get(kind, ())))
+
+
+def _described(value: object) -> str:
+    name = "None" if type(value) is NoneType else type(value).__name__
+    if isinstance(value, (list, tuple)) and value:
+        return f"{name} of {' and '.join(sorted({type(one).__name__ for one in value}))}"
+    return name
