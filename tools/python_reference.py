@@ -33,6 +33,7 @@ VALUES: Final[tuple[type, ...]] = (
     dwcp.WatchResponse,
     dwcp.Header,
     dwcp.Change,
+    dwcp.DocumentList,
     dwcp.Limits,
 )
 """Classes that describe each of their fields."""

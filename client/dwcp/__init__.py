@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from dwcp.lease import Lease
     from dwcp.results import (
         DeleteResult,
+        DocumentList,
         ExecuteResult,
         Header,
         LeaseResult,
@@ -85,6 +86,7 @@ __all__ = [
     "DeleteResult",
     "Doc",
     "DocumentFileError",
+    "DocumentList",
     "DocumentSettings",
     "Ed25519Signer",
     "EpochRecord",

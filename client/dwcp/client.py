@@ -15,6 +15,7 @@ from dwcp._client.driver import Driver
 from dwcp._session.operation_queue import Limits
 from dwcp.identity import Ed25519Signer
 from dwcp.keys import key_range
+from dwcp.results import DocumentList
 from dwcp.watch import Watch
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
@@ -260,6 +261,41 @@ class Client(AdminCalls):
             {'body': 'Hello'}
         """
         return self._driver.doc(name)
+
+    async def list_documents(
+        self,
+        prefix: str = "",
+        *,
+        after: str = "",
+        limit: int = 1000,
+        timeout_ms: int | None = None,
+    ) -> DocumentList:
+        """List the documents that this client may read, one page at a time.
+
+        A document is listed once f+1 members have it. Pages are not taken at one point in time.
+
+        Args:
+            prefix: List only the names that start with this.
+            after: List only the names after this one. Use the previous page's `after`.
+            limit: The maximum number of names, from 1 to 1,000.
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
+
+        Returns:
+            A `DocumentList`.
+
+        Raises:
+            Refused: If `limit` is out of range, or `prefix` or `after` has over 256 characters.
+            TimedOut: If too few members answer.
+
+        Example:
+            >>> doc = client.doc("plans/2027")
+            >>> with doc.edit() as edit:
+            ...     edit.set("title", "Plan")
+            >>> await doc.safe()
+            >>> (await client.list_documents("plans/")).names
+            ('plans/2027',)
+        """
+        return await self._driver.list_documents(prefix, after, limit, timeout_ms)
 
     @property
     def liars(self) -> Mapping[str, str]:

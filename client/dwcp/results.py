@@ -235,3 +235,17 @@ class WatchResponse(Struct, frozen=True):
 
     revision: int
     events: tuple[WatchEvent, ...]
+
+
+class DocumentList(Struct, frozen=True):
+    """The result of `list_documents`.
+
+    Attributes:
+        names: The names of the documents, in ascending order.
+        more: Whether another page may follow. A page can be shorter than `limit` even then.
+        after: If `more` is true, pass this as `after` to get the next page.
+    """
+
+    names: tuple[str, ...]
+    more: bool
+    after: str

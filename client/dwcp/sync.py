@@ -171,6 +171,7 @@ class SyncClient:
     lease_keep_alive = _blocking(Client.lease_keep_alive)
     lease_time_to_live = _blocking(Client.lease_time_to_live)
     leases = _blocking(Client.leases)
+    list_documents = _blocking(Client.list_documents)
     access = _blocking(Client.access)
     set_access = _blocking(Client.set_access)
 

@@ -33,7 +33,7 @@ from dwcp._session.session import SessionCore
 from dwcp._session.timeout_message import describe_timeout
 from dwcp._watches.subscription import Subscription, Subscriptions
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.results import Header
+from dwcp.results import DocumentList, Header
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
@@ -183,6 +183,17 @@ class Driver:
             self._documents = Documents(self._hooks(), self._document_file, self._via)
         self._documents.open(name)
         return Doc(self._documents, name)
+
+    async def list_documents(
+        self, prefix: str, after: str, limit: int, timeout_ms: int | None
+    ) -> DocumentList:
+        """See Client.list_documents."""
+        from dwcp.documents._sync.list_names import list_names
+
+        if not self._running:
+            raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
+        return await list_names(self._hooks(), self._via, prefix, after, limit, deadline_ms)
 
     def _hooks(self) -> Hooks:
         """What documents need of this client."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 import msgspec
@@ -41,6 +41,10 @@ class Store:
 
     def __contains__(self, name: str) -> bool:
         return name in self._documents
+
+    def names(self) -> Collection[str]:
+        """The names of all documents, in any order."""
+        return self._documents.keys()
 
     def document(self, name: str) -> Document:
         """Return a document. It is created if it is missing. Raises StoreFull."""

@@ -9,6 +9,7 @@ from dwcp.crdt import Operation
 from dwcp.wire.backup import Witness
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents.gossip import ClientGossip
+from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
@@ -151,6 +152,10 @@ class DocumentService(Protocol):
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
         """JSON of open conflicts, history and statistics: of one document, or all readable ones."""
+        ...
+
+    async def names(self, client: bytes, query: ListQuery) -> bytes | None:
+        """A signed NamesPage of readable documents; None while the client's rights are unknown."""
         ...
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:

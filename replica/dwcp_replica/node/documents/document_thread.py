@@ -30,6 +30,7 @@ from dwcp.crdt import Operation
 from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
 from dwcp.wire.backup import Witness
 from dwcp.wire.documents.gossip import ClientGossip, GossipMessage, encode_gossip
+from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.envelope import Envelope
@@ -295,6 +296,17 @@ class DocumentThread:
         return await self._run_in_turn(
             client, partial(self.member.conflicts, readable, self._rules())
         )
+
+    async def names(self, client: bytes, query: ListQuery) -> bytes | None:
+        """See DocumentService."""
+        if (keys := self._keys()) is None:
+            return None
+        may_read = keys.access.reader(client)
+
+        def readable(name: str) -> bool:
+            return may_read(DOCUMENT_PREFIX + name.encode())
+
+        return await self._run_in_turn(client, partial(self.member.names, client, query, readable))
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
         """See DocumentService."""

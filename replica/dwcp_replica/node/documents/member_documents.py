@@ -51,6 +51,7 @@ from dwcp.wire.documents.gossip import (
     Receipts,
     Versions,
 )
+from dwcp.wire.documents.listing import ListQuery, NamesPage
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.operations import DocumentRequest
@@ -301,6 +302,16 @@ class MemberDocuments:
                 await self._resolve(document, rules)
                 show(document, self.resolutions, _now_ms())
         return msgspec.json.encode(describe(self.resolutions, readable))
+
+    async def names(
+        self, client: bytes, query: ListQuery, readable: Callable[[str], bool]
+    ) -> bytes:
+        """See DocumentService. A document whose operations all wait for others is left out."""
+        store = self.store
+        names = query.select(store.names(), lambda n: readable(n) and bool(store.find(n).heads))
+        page = NamesPage(names, self._record.epoch, b"")
+        sig = self.signer.sign(page.signing_bytes(self.genesis.hash(), client, query))
+        return msgspec.msgpack.encode(msgspec.structs.replace(page, sig=sig))
 
     async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
         """Run custom resolvers on another thread, because they may be slow."""
