@@ -182,6 +182,13 @@ def test_child_processes_do_not_import_from_the_current_directory() -> None:
     assert not [path for path in MODULES if unsafe.search(path.read_text())], "add -P"
 
 
+def test_http_sessions_follow_no_redirects() -> None:
+    """A lying member could send a plain session to any address."""
+    plain = re.compile(r"\bClientSession\(|\baiohttp\.request\(")
+    openers = [str(path.relative_to(ROOT)) for path in MODULES if plain.search(path.read_text())]
+    assert openers == ["client/dwcp/_net/http.py"], "use its `open_session`"
+
+
 def test_optimised_python_is_refused() -> None:
     """Asserts check invariants in production, and `python -O` would remove them."""
     replica = subprocess.run(

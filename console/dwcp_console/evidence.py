@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp._net.fetch_status import ANSWER_BYTES_MAX
+from dwcp._net.http import open_session
 from dwcp._net.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
@@ -53,7 +54,7 @@ _decode_proof: Callable[[bytes], Any] = decoder_of(Evidence)
 async def proofs(cluster: Epochs) -> list[Proof]:
     """One valid proof for each convicted member."""
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-    async with aiohttp.ClientSession(timeout=timeout) as http:
+    async with open_session(timeout=timeout) as http:
         published = await asyncio.gather(*(_ask(http, member) for member in cluster.record.members))
     by_key: dict[bytes, Proof] = {}
     for shown in {one for some in published for one in some}:
@@ -66,9 +67,7 @@ async def proofs(cluster: Epochs) -> list[Proof]:
 async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Published]:
     try:
         # TLS is not verified: the signatures authenticate a proof
-        async with http.get(
-            f"{member.client}/dwcp/v1/evidence", ssl=False, allow_redirects=False
-        ) as response:
+        async with http.get(f"{member.client}/dwcp/v1/evidence", ssl=False) as response:
             return _decode_published(await read_body(response, ANSWER_BYTES_MAX))
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
         return []

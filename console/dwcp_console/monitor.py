@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp._net.fetch_status import ASK_S_MAX, NoReportError, ask
+from dwcp._net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
@@ -99,7 +100,7 @@ class Monitor:
     async def run(self) -> None:
         """Poll the members until cancelled."""
         timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-        async with aiohttp.ClientSession(timeout=timeout) as http:
+        async with open_session(timeout=timeout) as http:
             while True:
                 self._wake.clear()
                 began_s = time.monotonic()

@@ -21,6 +21,7 @@ from typing import Final
 import aiohttp
 import psutil
 
+from dwcp._net.http import open_session
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import Protocol
 from dwcp_operator.admin.epochs import force_protocol
@@ -142,7 +143,7 @@ class LocalCluster:
         if self._running is not None and self._running.done():
             self._running.result()
         timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-        async with aiohttp.ClientSession(timeout=timeout) as http:
+        async with open_session(timeout=timeout) as http:
             members = self._cluster.members
             answers = await asyncio.gather(*(_readiness(http, one.client_url) for one in members))
         reasons = zip(members, answers, strict=True)

@@ -11,6 +11,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from dwcp._net.http import open_session
 from dwcp._net.http_body import read_body
 from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.wire.decoders import decoder_of
@@ -33,7 +34,7 @@ async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
     # With `force_close`, a connection would wait for the end of TLS after the session has closed.
     connector = aiohttp.TCPConnector(keepalive_timeout=0, use_dns_cache=False)
     try:
-        async with aiohttp.ClientSession(connector=connector) as http:
+        async with open_session(connector=connector) as http:
             yield http
     finally:
         await asyncio.sleep(TLS_END_S)
@@ -50,7 +51,7 @@ async def records_of(
     try:
         async with (
             asyncio.timeout(ASK_S_MAX),
-            http.get(url, ssl=trust, allow_redirects=False) as response,
+            http.get(url, ssl=trust) as response,
         ):
             return _decode_records(await read_body(response, RECORDS_BYTES_MAX)).records
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):

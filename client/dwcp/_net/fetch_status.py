@@ -35,7 +35,7 @@ async def ask(http: aiohttp.ClientSession, genesis: EpochRecord, member: Member)
     url = f"{member.client}/dwcp/v1/status?nonce={nonce.hex()}"
     try:
         # TLS is not verified: the signature authenticates the report
-        async with http.get(url, ssl=False, allow_redirects=False) as response:
+        async with http.get(url, ssl=False) as response:
             body = await read_body(response, ANSWER_BYTES_MAX)
             signature = base64.b64decode(response.headers.get("DWCP-Signature", ""))
     except TimeoutError:

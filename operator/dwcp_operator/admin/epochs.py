@@ -194,9 +194,7 @@ async def _call(
     try:
         async with (
             asyncio.timeout(ASK_S_MAX),
-            http.request(
-                method, url, data=body, ssl=trust(member), allow_redirects=False
-            ) as response,
+            http.request(method, url, data=body, ssl=trust(member)) as response,
         ):
             return await read_body(response, ANSWER_BYTES_MAX) if response.ok else None
     except (aiohttp.ClientError, TimeoutError):

@@ -112,9 +112,7 @@ async def _save(
     url = f"{member.client.rstrip('/')}/dwcp/v1/backup{what}"
     headers = {PERMIT_HEADER: base64.b64encode(permit).decode()}
     try:
-        async with http.get(
-            url, headers=headers, ssl=trust(member), timeout=_TIMEOUT, allow_redirects=False
-        ) as response:
+        async with http.get(url, headers=headers, ssl=trust(member), timeout=_TIMEOUT) as response:
             if response.status != 200:
                 reason = (await response.content.read(2000)).decode("utf-8", "replace")
                 raise NotTakenError(f"{member.name} answers {response.status}: {reason}")
@@ -138,9 +136,7 @@ async def applied_indexes(
     async def ask(member: Member) -> tuple[Member, int]:
         url = f"{member.client.rstrip('/')}/dwcp/v1/status"
         try:
-            async with http.get(
-                url, ssl=trust(member), timeout=_SHORT, allow_redirects=False
-            ) as response:
+            async with http.get(url, ssl=trust(member), timeout=_SHORT) as response:
                 body = await read_body(response, PIECE_BYTES)
             return member, json_decoder_of(StatusView)(body).applied_index
         except (aiohttp.ClientError, ssl.SSLError, TimeoutError, msgspec.DecodeError):

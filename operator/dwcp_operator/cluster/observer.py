@@ -254,7 +254,7 @@ class Observer:
         url = f"{self._platform.contact(name).current_url}/readyz"
         try:
             # TLS is not verified: this is only displayed, and never used for decisions
-            request = self._http.get(url, timeout=TIMEOUT, ssl=False, allow_redirects=False)
+            request = self._http.get(url, timeout=TIMEOUT, ssl=False)
             async with request as response:
                 body = await read_body(response, REASON_BYTES_MAX)
             reason = _decode_not_ready(body).reason

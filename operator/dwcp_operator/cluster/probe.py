@@ -218,7 +218,6 @@ class Probe:
                 headers=headers,
                 timeout=TIMEOUT,
                 ssl=False,
-                allow_redirects=False,  # a liar must not make us call other addresses
             ) as response:
                 body = await read_body(response, BODY_BYTES_MAX)
                 return Answer(response.status, response.headers, body)

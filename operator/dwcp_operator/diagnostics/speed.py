@@ -44,7 +44,7 @@ async def ask_speed(status: dict[str, Any], reachable: Callable[[str], str]) -> 
         async with (
             http_session() as http,
             asyncio.timeout(ANSWER_S_MAX),
-            http.get(url, ssl=False, allow_redirects=False) as response,
+            http.get(url, ssl=False) as response,
         ):
             report = json_decoder_of(StatusView)(await read_body(response, ANSWER_BYTES_MAX))
     except (OSError, ValueError, aiohttp.ClientError, msgspec.DecodeError):

@@ -89,9 +89,7 @@ async def served_backup(
     # An impostor could name an older backup of the same cluster, which would verify too.
     trust = server_trust(keys)
     try:
-        async with http.get(
-            f"{url}/origin", timeout=TIMEOUT, ssl=trust, allow_redirects=False
-        ) as response:
+        async with http.get(f"{url}/origin", timeout=TIMEOUT, ssl=trust) as response:
             origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
     except aiohttp.ClientSSLError:
         problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"

@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-import aiohttp
 import psutil
 
 from dwcp._client.directory import CLIENT_KEY_FILE, GENESIS_FILE, read_directory
+from dwcp._net.http import open_session
 from dwcp.errors import BadCluster
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -59,7 +59,7 @@ Emit = Callable[[str], None]
 
 async def observe(layout: Layout) -> ClusterStatus:
     """Ask the members for the cluster's status. This needs no supervisor. Raises LocalError."""
-    async with aiohttp.ClientSession() as http:
+    async with open_session() as http:
         status = await Reconciler(
             read_only_platform(layout), http, OperatorMetrics()
         ).current_status()

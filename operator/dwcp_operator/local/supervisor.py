@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 import psutil
 
+from dwcp._net.http import open_session
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.local.files import rotate
@@ -77,7 +78,7 @@ class Supervisor:
         replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
         try:
             self._processes.adopt(member.name for member in file.members)
-            async with aiohttp.ClientSession() as http:
+            async with open_session() as http:
                 await self._reconcile(http)
         finally:
             if self._leave_on_fault and not self._stop.is_set():

@@ -19,6 +19,7 @@ import msgspec
 from dwcp._client.directory import EPOCHS_FILE, stored_records
 from dwcp._net.fetch_records import records_of
 from dwcp._net.fetch_status import ANSWER_BYTES_MAX
+from dwcp._net.http import open_session
 from dwcp._net.http_body import read_body
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
@@ -143,7 +144,7 @@ async def _collect(chain: RecordChain) -> list[tuple[object, object]]:
         try:
             url = f"{member.client}/dwcp/v1/evidence"
             # TLS is not verified: a proof's signatures authenticate it
-            async with session.get(url, ssl=False, allow_redirects=False) as response:
+            async with session.get(url, ssl=False) as response:
                 body = await read_body(response, ANSWER_BYTES_MAX)
                 return [(proof["proof"], proof.get("record")) for proof in json.loads(body)]
         except (
@@ -157,7 +158,7 @@ async def _collect(chain: RecordChain) -> list[tuple[object, object]]:
             return []
 
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-    async with aiohttp.ClientSession(timeout=timeout) as session:
+    async with open_session(timeout=timeout) as session:
         # TLS is not verified: a record's certificate authenticates it
         epoch = -1
         while chain.current.epoch > epoch:

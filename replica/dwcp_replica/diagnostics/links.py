@@ -14,6 +14,7 @@ import msgspec
 
 from dwcp._net.ask import as_answered
 from dwcp._net.fetch_status import NoReportError, ask
+from dwcp._net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
@@ -25,7 +26,7 @@ ASK_S_MAX: Final = 5.0
 async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
     """The verified status of each current member that answers, by name."""
     reports: dict[str, StatusView] = {}
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ASK_S_MAX)) as http:
+    async with open_session(timeout=aiohttp.ClientTimeout(total=ASK_S_MAX)) as http:
         questions = (ask(http, chain.genesis, member) for member in chain.current.members)
         async with as_answered(questions) as answers:
             for answer in answers:

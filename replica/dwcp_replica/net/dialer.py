@@ -14,6 +14,7 @@ import aiohttp
 import msgspec
 from aiohttp import ClientWebSocketResponse, WSMsgType
 
+from dwcp._net.http import open_session
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
@@ -196,9 +197,7 @@ class PeerLink:
             ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True
         )
         try:
-            async with aiohttp.ClientSession(
-                connector=connector, ws_response_class=_PeerSocket
-            ) as session:
+            async with open_session(connector=connector, ws_response_class=_PeerSocket) as session:
                 async with asyncio.timeout(HELLO_TIMEOUT_S):
                     ws = await session.ws_connect(
                         f"wss://{self._peer.peer}{PEER_PATH}",

@@ -18,6 +18,7 @@ import aiohttp
 import msgspec
 
 from dwcp._net.ask import as_answered
+from dwcp._net.http import open_session
 from dwcp._net.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
@@ -138,7 +139,7 @@ class MemberGenesis:
     async def ask_peers(self) -> None:
         """While signatures are missing, check whether another member has them all."""
         timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
-        async with aiohttp.ClientSession(timeout=timeout) as session:
+        async with open_session(timeout=timeout) as session:
             while not self.complete.is_set():
                 stored = self._directory.genesis
                 members = stored.record.members if stored else ()
@@ -155,9 +156,7 @@ class MemberGenesis:
         assert stored is not None, "peers are known from the stored genesis"
         try:
             # TLS is not verified: the signatures authenticate the genesis
-            async with session.get(
-                f"{base_url}/dwcp/v1/genesis", ssl=False, allow_redirects=False
-            ) as response:
+            async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
                 if response.status != 200:
                     return
                 body = await read_body(response, GENESIS_BYTES_MAX)

@@ -9,11 +9,11 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import aiohttp
 import msgspec
 import pytest
 from aiohttp import web
 
+from dwcp._net.http import open_session
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import (
     EpochRecord,
@@ -86,7 +86,7 @@ async def ask(handler: Handler, question: Callable[[Probe], Awaitable[Any]]) -> 
         site = web.TCPSite(runner, "127.0.0.1", 0)
         await site.start()
         host, port = runner.addresses[0][:2]
-        async with aiohttp.ClientSession() as http:
+        async with open_session() as http:
             return await question(Probe(http, "demo-1", f"http://{host}:{port}"))
     finally:
         await runner.cleanup()
@@ -169,7 +169,7 @@ async def test_a_status_before_the_log_is_replayed_is_no_report() -> None:
 
 
 async def test_an_unreachable_member_raises_a_probe_error() -> None:
-    async with aiohttp.ClientSession() as http:
+    async with open_session() as http:
         with pytest.raises(ProbeError, match="demo-1 does not answer"):
             await Probe(http, "demo-1", "http://127.0.0.1:1").report(GENESIS, "now")
 

@@ -39,7 +39,6 @@ async def conflict_report(
                 ssl=hooks.trust(peer),
                 headers={"Authorization": token.header()},
                 timeout=aiohttp.ClientTimeout(total=ANSWER_S),
-                allow_redirects=False,
             ) as answer:
                 if answer.status == 200:
                     return dict(await answer.json())

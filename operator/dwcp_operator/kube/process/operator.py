@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Self
 
-import aiohttp
 from aiohttp import web
 
+from dwcp._net.http import open_session
 from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
@@ -75,7 +75,7 @@ class Operator:
         self._settings = options.settings
         self._api = api
         self._scope = scope
-        self._http = aiohttp.ClientSession()
+        self._http = open_session()
         self._elector = Elector(api, options.lease_namespace, LEASE_NAME, options.identity)
         self._leads = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
