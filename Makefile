@@ -110,8 +110,10 @@ model: ## search the switching protocol for mistakes, about two minutes (docs/de
 bench: setup-dev ## compare DWCP with etcd and CometBFT, about 20 minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write docs/reference
 
-docs: setup-dev ## build the documentation site into build/site
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet && echo "open build/site/index.html"
+docs: setup-dev ## build the documentation site into build/site; needs Node.js
+	@cd console && npm ci --no-audit --no-fund --silent
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
+	@echo "open build/site/index.html; for search, run  $(BIN)/mkdocs serve"
 
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build

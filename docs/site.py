@@ -6,20 +6,51 @@ import re
 from pathlib import Path
 from typing import Any
 
+from mkdocs.exceptions import PluginError
+from mkdocs.structure.files import File
+from mkdocs.utils import get_relative_url
+
 LINK = re.compile(r"\[([^\]]*)\]\(([^)\s]+)\)")
 DOCS = Path(__file__).resolve().parent
+CONSOLE = DOCS.parent / "console"
+MERMAID = CONSOLE / "node_modules" / "@mermaid-js" / "tiny"
+FRONT_PAGE = "introduction.md"
 
 
 def on_config(config: Any, **_: object) -> Any:
     """Make the menu from the sections of README.md, the index."""
     _, *sections = re.split(r"^## ", (DOCS / "README.md").read_text(), flags=re.MULTILINE)
-    menu: list[Any] = ["README.md", {"Tutorial": ["tutorial/local.md", "tutorial/kubernetes.md"]}]
+    menu: list[Any] = [
+        {"Introduction": FRONT_PAGE},
+        {"All pages": "README.md"},
+        {"Tutorial": ["tutorial/local.md", "tutorial/kubernetes.md"]},
+    ]
     for section in sections:
         title, _, text = section.partition("\n")
         pages = [target for _, target in LINK.findall(text) if not target.startswith("..")]
         menu.append({title: list(dict.fromkeys(pages))})
     config["nav"] = menu
     return config
+
+
+def on_files(files: Any, config: Any) -> Any:
+    """Put the front page first, and add the console's logo and colours, and Mermaid."""
+    # mkdocs would drop README.md, which readers of the repository see, beside an index page.
+    files.get_file_from_path("README.md").dest_uri = "contents.html"
+    files.get_file_from_path(FRONT_PAGE).dest_uri = "index.html"
+    if not MERMAID.is_dir():
+        raise PluginError("Mermaid is not installed: run `make docs`")
+    style = (CONSOLE / "src" / "style.css").read_text()
+    colours = "".join(re.findall(r"(?m)^  --.*\n", style[: style.index("}")]))
+    mermaid = (MERMAID / "dist" / "mermaid.tiny.js").read_text()
+    for name, content in {
+        "logo.svg": (CONSOLE / "src" / "icon.svg").read_text(),
+        "site.css": f":root {{\n{colours}}}\n\n{(DOCS / 'site.css').read_text()}",
+        "mermaid.js": f"{mermaid}\n{(DOCS / 'site.js').read_text()}",
+        "mermaid.LICENSE.txt": (MERMAID / "LICENSE").read_bytes(),
+    }.items():
+        files.append(File.generated(config, f"assets/{name}", content=content))
+    return files
 
 
 def on_page_markdown(markdown: str, page: Any, **_: object) -> str:
@@ -33,3 +64,10 @@ def on_page_markdown(markdown: str, page: Any, **_: object) -> str:
         return link[1]
 
     return LINK.sub(shown, markdown)
+
+
+def on_page_content(html: str, page: Any, **_: object) -> str:
+    """Load our copy of Mermaid on pages with a diagram. Otherwise the theme downloads one."""
+    if 'class="mermaid"' not in html:
+        return html
+    return f'{html}<script src="{get_relative_url("assets/mermaid.js", page.url)}"></script>'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -65,7 +66,8 @@ def packages() -> Path:
     if shutil.which("npm") is None:
         _missing("npm isn't installed: apt-get install nodejs npm")
     modules = SOURCES / "node_modules"
-    if not (modules / "axe-core").is_dir():
+    wanted = json.loads((SOURCES / "package.json").read_text())["devDependencies"]
+    if not all((modules / name).is_dir() for name in wanted):
         command = ["npm", "ci", "--no-audit", "--no-fund"]
         subprocess.run(command, cwd=SOURCES, check=True, timeout=100)
     return modules
