@@ -6,13 +6,14 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
-import yaml
 from playwright.sync_api import Page, expect
 
+from support import pages
 from support.console import browser as browsing
 from support.console.page import apply, preview, status_of
 from support.kube import reliability, victims, web_console
 from support.kube.load import Load
+from support.kube.plugin import shell_environment
 from support.kube.product import HEALTHY, ROOT, Cluster
 from support.sandbox.cluster import Sandbox
 
@@ -31,11 +32,17 @@ packages, axe, picture = browsing.packages, browsing.axe, browsing.picture
 
 
 @pytest.fixture(scope="module")
-def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
-    manifest = yaml.safe_load((ROOT / "examples" / "quickstart.yaml").read_text())
-    manifest["metadata"]["namespace"] = namespace
+def readme(
+    sandbox: Sandbox, namespace: str, tmp_path_factory: pytest.TempPathFactory
+) -> pages.Page:
+    environment = shell_environment(sandbox, namespace, tmp_path_factory.mktemp("programs"))
+    return pages.Page(ROOT / "README.md", ROOT, environment)
+
+
+@pytest.fixture(scope="module")
+def cluster(sandbox: Sandbox, namespace: str, image: str, readme: pages.Page) -> Cluster:
     began = time.monotonic()
-    sandbox.apply(manifest)
+    readme.run("kubectl apply -f examples/quickstart.yaml")
     cluster = Cluster(sandbox, namespace, "quickstart")
     cluster.wait_available(60)
     took_s = time.monotonic() - began
@@ -275,6 +282,26 @@ def test_the_console_allows_what_kubernetes_allows(
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
     page.context.add_cookies(cookies)
     wait_for(401, "session")
+
+
+def test_the_readme_shows_what_kubectl_prints(cluster: Cluster, readme: pages.Page) -> None:
+    """Runs last, because it leaves seven members."""
+    steps = pages.steps(ROOT / "README.md")
+    before, after = (step for step in steps if step.command == "kubectl get dwcp")
+
+    def compare(step: pages.Step) -> None:
+        cluster.wait_all_ready()
+        cluster.wait_ready()
+        header, row = readme.sh(step.command).splitlines()
+        shown_header, shown_row = (step.shown or "").splitlines()
+        assert header.split() == shown_header.split()
+        # The columns after STATUS depend on the cluster's history.
+        assert row.split()[:4] == shown_row.split()[:4]
+
+    compare(before)
+    readme.run("kubectl scale")
+    cluster.wait_members([f"quickstart-{number}" for number in range(7)], 90)
+    compare(after)
 
 
 def volume_of(cluster: Cluster, member: str) -> str:
