@@ -137,7 +137,6 @@ async def _page_of(
             headers={
                 "Authorization": sign_read_token(genesis, "", expires_ms, hooks.signer).header()
             },
-            allow_redirects=False,
         ) as answer:
             if answer.status != 200:
                 return _REFUSES if answer.status == 401 else f"answers {answer.status}"
