@@ -289,19 +289,16 @@ def test_the_readme_shows_what_kubectl_prints(cluster: Cluster, readme: pages.Pa
     steps = pages.steps(ROOT / "README.md")
     before, after = (step for step in steps if step.command == "kubectl get dwcp")
 
-    def compare(step: pages.Step) -> None:
-        cluster.wait_all_ready()
-        cluster.wait_ready()
+    def missing(step: pages.Step) -> str:
         header, row = readme.sh(step.command).splitlines()
         shown_header, shown_row = (step.shown or "").splitlines()
         assert header.split() == shown_header.split()
         # The columns after STATUS depend on the cluster's history.
-        assert row.split()[:4] == shown_row.split()[:4]
+        return "" if row.split()[:4] == shown_row.split()[:4] else f"{shown_row}, not {row}"
 
-    compare(before)
+    cluster.sandbox.wait_until(lambda: missing(before), 60)
     readme.run("kubectl scale")
-    cluster.wait_members([f"quickstart-{number}" for number in range(7)], 90)
-    compare(after)
+    cluster.sandbox.wait_until(lambda: missing(after), 120)
 
 
 def volume_of(cluster: Cluster, member: str) -> str:
