@@ -13,45 +13,75 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import dwcp
-from dwcp.crdt import Transaction
+from dwcp import crdt
+from dwcp.crdt.conflicts import Candidate
+from dwcp.wire import operations
 
-CLASSES: Final[tuple[type, ...]] = (
-    dwcp.Client,
-    dwcp.Scan,
-    dwcp.Key,
-    dwcp.Watch,
-    dwcp.Lease,
-    dwcp.SyncClient,
-    dwcp.Doc,
-    Transaction,
-    dwcp.Ed25519Signer,
+TOPICS: Final = {
+    "Connecting": "Client from_directory connect close SyncClient Limits Ed25519Signer",
+    "Keys": (
+        "put get scan range delete prefix_end KeyValue Scan PutResult RangeResult DeleteResult "
+        "Header"
+    ),
+    "Transactions": (
+        "txn Key Condition Put Get Delete Txn Op TxnResult execute ExecuteResult Failure"
+    ),
+    "Watches": "watch Watch WatchResponse WatchEvent",
+    "Leases": (
+        "lease Lease lease_grant lease_keep_alive lease_revoke lease_time_to_live leases "
+        "LeaseResult LeaseTimeToLiveResult LeasesResult"
+    ),
+    "Documents": (
+        "doc Doc crdt.Transaction Change crdt.Conflict crdt.Candidate list_documents DocumentList "
+        "document_settings set_document_settings DocumentSettings StrategyRule"
+    ),
+    "Administration": (
+        "access set_access Access Grant compact store_status StatusResult command EpochRecord "
+        "SignedGenesis"
+    ),
+    "Requests and responses of etcd": (
+        "Compare PutRequest RangeRequest DeleteRangeRequest TxnRequest wire.PutResponse "
+        "wire.RangeResponse wire.DeleteRangeResponse wire.TxnResponse wire.StatusResponse"
+    ),
+}
+"""The page's sections: methods of `Client`, and names of `dwcp`. Errors are added by themselves."""
+_INTRODUCTIONS: Final = {
+    "Requests and responses of etcd": (
+        "`txn` and `execute` also accept these requests, for options that `Put` and `Get` lack,\n"
+        "such as sorting. Keys and values may be strings. The responses are in\n"
+        "`dwcp.wire.operations`."
+    ),
+}
+
+
+def _named(name: str) -> Any:
+    home, _, last = name.rpartition(".")
+    if last == "Candidate":
+        return Candidate
+    homes = {"": dwcp if name in dwcp.__all__ else dwcp.Client, "crdt": crdt, "wire": operations}
+    return getattr(homes[home], last)
+
+
+_LISTED: Final = [_named(name) for names in TOPICS.values() for name in names.split()]
+CLASSES: Final[tuple[type, ...]] = tuple(
+    one
+    for one in _LISTED
+    if isinstance(one, type) and not one.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts"))
 )
-"""The classes whose methods applications call."""
+"""The classes that are written for applications, with complete docstrings."""
 FUNCTIONS: Final = (dwcp.prefix_end,)
-VALUES: Final[tuple[type, ...]] = (
-    *(getattr(dwcp, name) for name in dwcp.__all__ if name.endswith("Result")),
-    dwcp.WatchResponse,
-    dwcp.Header,
-    dwcp.Change,
-    dwcp.DocumentList,
-    dwcp.Limits,
-)
+VALUES: Final = tuple(cls for cls in CLASSES if hasattr(cls, "__match_args__"))
 """Classes that describe each of their fields."""
-MESSAGES: Final[tuple[type, ...]] = (
-    dwcp.KeyValue,
-    dwcp.WatchEvent,
-    dwcp.Compare,
-    dwcp.PutRequest,
-    dwcp.RangeRequest,
-    dwcp.DeleteRangeRequest,
-    dwcp.TxnRequest,
-    dwcp.Failure,
-    dwcp.Access,
-    dwcp.Grant,
-    dwcp.DocumentSettings,
-    dwcp.StrategyRule,
+ERRORS: Final = (
+    *(
+        one
+        for one in map(_named, dwcp.__all__)
+        if isinstance(one, type) and issubclass(one, Exception)
+    ),
+    crdt.BadEdit,
+    crdt.BadValue,
+    crdt.OutboxFull,
 )
-"""Messages of the wire format that applications create or read."""
 
 _TITLES: Final = {"Args": "Parameters", "Attributes": "Attributes", "Raises": "Raises"}
 _WIDTH: Final = 88
@@ -80,46 +110,71 @@ def client_page() -> Iterator[str]:
     """Yield the paragraphs of the page."""
     yield "# Python client"
     yield (
-        "Use [`Client`](#client) with asyncio, and [`SyncClient`](#syncclient) without it. See\n"
-        "also the [store](../concepts/store.md), [documents](../concepts/documents.md) and\n"
-        "[errors](errors.md)."
+        "This page describes every method and type. To get started, read the\n"
+        "[guide](../how-to/python.md). Use [`Client`](#client) with asyncio, and\n"
+        "[`SyncClient`](#syncclient) without it."
     )
     yield (
-        "The examples assume `import dwcp`, `from pathlib import Path`, a cluster in `.dwcp`, and\n"
-        "a running `client`. Some use an `other_client` with another key. `python -m asyncio`\n"
-        "gives you a prompt that accepts `await`."
+        "The examples assume `import dwcp`, a cluster in `.dwcp`, and a running `client`. Some\n"
+        "use an `other_client` with another key. `python -m asyncio` gives you a prompt that\n"
+        "accepts `await`."
     )
-    for cls in CLASSES:
-        yield f"## {cls.__name__}"
-        yield from _described(cls)
-        yield from _members(cls)
-    yield "## Functions"
-    for function in FUNCTIONS:
-        yield from (f"### {function.__name__}", _signature(function), *_described(function))
-    yield "## Results and settings"
-    for cls in VALUES:
-        yield from (f"### {cls.__name__}", *_described(cls), *_properties(cls))
-    yield "## Requests and their parts"
-    for cls in MESSAGES:
-        fields = inspect.signature(cls).parameters.values()
-        bare = [str(field.replace(annotation=field.empty)) for field in fields]
-        yield from (f"### {cls.__name__}", _code(cls.__name__, bare, ""), *_described(cls))
+    yield (
+        "\n".join(f"- {_link(title, title)}: {_links(names)}" for title, names in TOPICS.items())
+        + "\n- [Errors](#errors)"
+    )
+    for title, names in TOPICS.items():
+        yield f"## {title}"
+        if title in _INTRODUCTIONS:
+            yield _INTRODUCTIONS[title]
+        for name in names.split():
+            one = _named(name)
+            yield f"### {_heading(name)}"
+            yield from _class(one) if isinstance(one, type) else (_signature(one), *_described(one))
+    yield from _errors()
 
 
-def _members(cls: type) -> Iterator[str]:
+def _heading(name: str) -> str:
+    is_method = name.islower() and name not in dwcp.__all__
+    return f"Client.{name}" if is_method else name.rpartition(".")[2]
+
+
+def _link(text: str, heading: str) -> str:
+    return f"[{text}](#{heading.lower().replace('.', '').replace(' ', '-')})"
+
+
+def _links(names: str) -> str:
+    return ", ".join(
+        _link(f"`{name.rpartition('.')[2]}`", _heading(name)) for name in names.split()
+    )
+
+
+def _class(cls: type) -> Iterator[str]:
+    if "Args" in sections_of(cls) or hasattr(cls, "__match_args__"):
+        yield _code(f"class {cls.__name__}", _parameters(cls), "")
+    yield from _described(cls)
+    if cls is dwcp.SyncClient or cls not in CLASSES:
+        return
     yield from _properties(cls)
-    members = members_of(cls)
-    shared = [name for name, member in members.items() if _is_from_client(member)]
-    if shared:
-        links = ", ".join(f"[`{name}`](#client{name})" for name in shared)
-        yield f"These methods are those of `Client`, without `await`: {links}."
-    for name, member in members.items():
-        if callable(member) and name not in shared:
-            yield from (f"### {cls.__name__}.{name}", _signature(member), *_described(member))
+    for name, member in members_of(cls).items():
+        if inspect.isroutine(member) and cls is not dwcp.Client:
+            yield from (f"#### {cls.__name__}.{name}", _signature(member), *_described(member))
 
 
-def _is_from_client(member: object) -> bool:
-    return getattr(member, "__wrapped__", None) in members_of(dwcp.Client).values()
+def _errors() -> Iterator[str]:
+    yield "## Errors"
+    yield (
+        "An argument of the wrong type raises `TypeError`. The other errors say whether the\n"
+        "operation was executed. See also the [messages of `Refused`](errors.md)."
+    )
+    yield "```text\n" + (dwcp.errors.__doc__ or "").partition("\n\n")[2] + "```"
+    for error in ERRORS:
+        home = "dwcp" if error.__name__ in dwcp.__all__ else "dwcp.crdt"
+        yield f"### {error.__name__}"
+        yield f"`{home}.{error.__name__}`, a subclass of `{error.__mro__[1].__name__}`."
+        yield from _described(error)
+    yield from ("### Code", *_described(dwcp.Code))
+    yield ", ".join(f"`{code.name}` ({code.value})" for code in dwcp.Code) + "."
 
 
 def _properties(cls: type) -> Iterator[str]:
@@ -146,17 +201,27 @@ def _list(entries: dict[str, str]) -> str:
 
 
 def _signature(function: Any) -> str:
-    signature = inspect.signature(function)
+    keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
+    result = inspect.signature(function).return_annotation
+    return _code(f"{keyword} {function.__name__}", _parameters(function), f" -> {result}")
+
+
+def _parameters(function: Any) -> list[str]:
+    # The annotations as they are written: msgspec's signatures have them evaluated.
+    written = function.__annotations__ if hasattr(function, "__match_args__") else {}
     parameters: list[str] = []
-    for one in signature.parameters.values():
+    for one in inspect.signature(function).parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(text[0] == "*" for text in parameters):
             parameters.append("*")
         if one.name != "self":
             default = "" if one.default is one.empty else f" = {one.default!r}"
             star = "*" if one.kind is one.VAR_POSITIONAL else ""
-            parameters.append(f"{star}{one.name}: {one.annotation}{default}")
-    keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
-    return _code(f"{keyword} {function.__name__}", parameters, f" -> {signature.return_annotation}")
+            annotation = re.sub(
+                r"Annotated\[(.+), Meta\(.*\)\]", r"\1", str(written.get(one.name, one.annotation))
+            )
+            annotation = re.sub(r"\b(Int64|Count)\b", "int", annotation)
+            parameters.append(f"{star}{one.name}: {annotation}{default}")
+    return parameters
 
 
 def _code(head: str, parameters: list[str], tail: str) -> str:

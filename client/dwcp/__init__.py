@@ -142,21 +142,23 @@ _HOMES = (
     "dwcp.txn",
     "dwcp._session.operation_queue",
     "dwcp.client",
-    "dwcp.sync",
     "dwcp.watch",
     "dwcp.wire.watch",
     "dwcp.wire.documents.strategies",
     "dwcp.documents.errors",
     "dwcp.documents.doc",
+    "dwcp.sync",
 )
 
 
-def __getattr__(name: str) -> object:
-    if name in __all__:
-        for home in map(_import_module, _HOMES):
-            if hasattr(home, name):
-                return getattr(home, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # type checkers would accept any name, even a misspelled one
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            for home in map(_import_module, _HOMES):
+                if hasattr(home, name):
+                    return globals().setdefault(name, getattr(home, name))
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -89,7 +89,8 @@ def _fits(value: Any, hint: Any) -> bool:
     if origin is Literal:  # an unknown name is a wrong value, which the method reports
         return isinstance(value, type(parts[0]))
     if origin in _COLLECTIONS:
-        is_collection = isinstance(value, origin) and not isinstance(value, (str, bytes))
+        kinds = (tuple, list) if origin is tuple else origin
+        is_collection = isinstance(value, kinds) and not isinstance(value, (str, bytes))
         items = parts if origin is tuple and ... not in parts else parts[:1]
         return is_collection and all(any(_fits(one, item) for item in items) for one in value)
     kind = origin or hint

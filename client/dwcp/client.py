@@ -60,7 +60,7 @@ class Client(AdminCalls):
         deadline_ms: int = DEADLINE_MS,
         limits: Limits | None = None,
         authority: ssl.SSLContext | None = None,
-        document_file: Path | None = None,
+        document_file: Path | str | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
         short_lived: bool = False,
@@ -90,7 +90,7 @@ class Client(AdminCalls):
                 the newest of them.
 
         Example:
-            >>> key = dwcp.Ed25519Signer.load(Path(".dwcp/client.key"))
+            >>> key = dwcp.Ed25519Signer.load(".dwcp/client.key")
             >>> async with dwcp.Client.connect(client.genesis, key, deadline_ms=60_000) as second:
             ...     await second.put("colour", "blue")
         """
@@ -102,7 +102,7 @@ class Client(AdminCalls):
             deadline_ms=deadline_ms,
             limits=limits,
             authority=authority,
-            document_file=document_file,
+            document_file=None if document_file is None else Path(document_file),
             via=via,
             records=records,
             short_lived=short_lived,

@@ -12,6 +12,7 @@ from nacl.bindings import crypto_sign, crypto_sign_open
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey
 
+from dwcp._arguments import checked
 from dwcp.wire.signing import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 
 KEY_FILE_MODE: Final = 0o600
@@ -21,6 +22,7 @@ class KeyFileError(Exception):
     """A key file is missing, invalid, or has loose permissions. The message says what to do."""
 
 
+@checked
 class Ed25519Signer:
     """A private key, with which a client or a member signs its messages.
 
@@ -50,7 +52,7 @@ class Ed25519Signer:
         return cls(bytes(SigningKey.generate()))
 
     @classmethod
-    def load(cls, path: Path) -> Ed25519Signer:
+    def load(cls, path: Path | str) -> Ed25519Signer:
         """Read a key from a file.
 
         Args:
@@ -64,11 +66,11 @@ class Ed25519Signer:
             OSError: If the file cannot be read.
 
         Example:
-            >>> dwcp.Ed25519Signer.load(Path(".dwcp/client.key")).public_key == client.public_key
+            >>> dwcp.Ed25519Signer.load(".dwcp/client.key").public_key == client.public_key
             True
         """
         try:
-            text = path.read_text(encoding="ascii", errors="replace").strip()
+            text = Path(path).read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
             raise KeyFileError(f"no key file at {path}: was the cluster created here?") from None
         try:
@@ -79,7 +81,7 @@ class Ed25519Signer:
             raise KeyFileError(f"{path} is not a key file: expected 64 hex digits")
         return cls(seed)
 
-    def save(self, path: Path) -> None:
+    def save(self, path: Path | str) -> None:
         """Write the private key to a new file that only its owner can read, and sync it to disk.
 
         Args:
@@ -89,7 +91,7 @@ class Ed25519Signer:
             OSError: If the file exists already, or cannot be written.
 
         Example:
-            >>> dwcp.Ed25519Signer.generate().save(Path("new.key"))
+            >>> dwcp.Ed25519Signer.generate().save("new.key")
         """
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, KEY_FILE_MODE)
         try:
@@ -97,7 +99,7 @@ class Ed25519Signer:
             os.fsync(fd)
         finally:
             os.close(fd)
-        directory = os.open(path.parent, os.O_RDONLY)
+        directory = os.open(Path(path).parent, os.O_RDONLY)
         try:
             os.fsync(directory)
         finally:

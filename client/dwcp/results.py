@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from dwcp._arguments import checked
 from dwcp.keys import as_bytes
 from dwcp.wire.operations import (
     DeleteRangeResponse,
@@ -108,6 +109,7 @@ class ExecuteResult(Struct, frozen=True):
         return self.header.revision
 
 
+@checked
 class TxnResult(Struct, frozen=True):
     """The result of `txn`. It is true if the transaction succeeded.
 

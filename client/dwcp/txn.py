@@ -265,7 +265,7 @@ def transaction(
     )
 
 
-def request_of(operation: Op | _T) -> TxnOperation | _T:
+def request_of(operation: object) -> Any:
     """An operation as the members expect it."""
     return operation._request if isinstance(operation, Op) else with_bytes(operation)
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import TracebackType
 from typing import Self
 
+from dwcp import errors
+from dwcp._arguments import checked
 from dwcp._watches.subscription import Subscription
 from dwcp.results import WatchResponse
 
 
+@checked
 class Watch:
     """The changes of some keys: an asynchronous iterator of `WatchResponse`.
 
@@ -45,6 +49,7 @@ class Watch:
         trace: TracebackType | None,
     ) -> None:
         await self._subscription.__aexit__(kind, error, trace)
+        self._subscription.fail(errors.ClientClosed("the watch ended with its `with` block"))
 
     def __aiter__(self) -> Self:
         return self
@@ -56,6 +61,29 @@ class Watch:
     def revision(self) -> int:
         """The revision up to which you have received all events. Resume at `revision + 1`."""
         return self._subscription.revision
+
+    async def poll(self, timeout_ms: int) -> WatchResponse | None:
+        """Wait for the next response, but not forever.
+
+        Args:
+            timeout_ms: How long to wait, in milliseconds.
+
+        Returns:
+            The next `WatchResponse`, or None if none arrived in time.
+
+        Raises:
+            DWCPError: The errors that are possible while you iterate.
+
+        Example:
+            >>> async with client.watch("colour") as watch:
+            ...     print(await watch.poll(100))
+            None
+        """
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await anext(self._subscription)
+        except TimeoutError:
+            return None
 
     def request_progress(self) -> None:
         """Ask for a response soon, even if there are no events.

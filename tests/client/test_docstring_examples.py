@@ -7,6 +7,7 @@ import asyncio
 import doctest
 import inspect
 import io
+import re
 import traceback
 from collections.abc import AsyncIterator
 from contextlib import redirect_stdout
@@ -20,6 +21,7 @@ import pytest_asyncio
 
 import dwcp
 from support.client.documents import cluster
+from support.pages import BLOCK, DOCS
 from support.replica.harness import Place
 from tools.python_reference import CLASSES, FUNCTIONS, members_of, sections_of
 
@@ -49,7 +51,7 @@ async def names(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[
             directory.mkdir()
             (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(here.tasks.genesis))
             here.keys[0].save(directory / "client.key")
-            yield {"dwcp": dwcp, "Path": Path, "client": client, "other_client": other}
+            yield {"dwcp": dwcp, "client": client, "other_client": other}
 
 
 async def output_of(example: doctest.Example, names: dict[str, Any]) -> str:
@@ -83,17 +85,35 @@ async def check(text: str, names: dict[str, Any]) -> None:
 
 
 def check_with_a_sync_client(text: str, names: dict[str, Any]) -> None:
+    text = text.replace('doc("', 'doc("sync-')  # the asynchronous example has edited its document
     with dwcp.SyncClient.from_directory(".dwcp") as client:
         asyncio.run(check(text, {**names, "client": client}))
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
 async def test_the_example_prints_what_it_shows(name: str, names: dict[str, Any]) -> None:
-    await names["client"].delete(b"\0", b"\0")
+    await names["client"].delete(prefix="")
     if name.startswith("SyncClient"):  # it would block the cluster's event loop
         await asyncio.to_thread(check_with_a_sync_client, EXAMPLES[name], names)
     else:
         await check(EXAMPLES[name], dict(names))
+
+
+def follow_the_guide() -> None:
+    """Run the guide's programs. The comment behind each `print` is what it must print."""
+    blocks = BLOCK.findall((DOCS / "how-to/python.md").read_text())
+    names: dict[str, Any] = {}
+    with dwcp.SyncClient.from_directory(".dwcp") as client:
+        for code in (code for language, code in blocks if language == "python"):
+            names["client"] = client
+            with redirect_stdout(io.StringIO()) as output:
+                exec(code, names)
+            assert output.getvalue().splitlines() == re.findall(r"print\(.*\)  # (.*)", code), code
+
+
+async def test_the_guide_prints_what_it_shows(names: dict[str, Any]) -> None:
+    await names["client"].delete(prefix="")
+    await asyncio.to_thread(follow_the_guide)
 
 
 async def test_an_example_with_wrong_output_fails() -> None:

@@ -10,7 +10,15 @@ from typing import Any
 import pytest
 
 import dwcp
-from tools.python_reference import CLASSES, FUNCTIONS, VALUES, entries_of, members_of, sections_of
+from tools.python_reference import (
+    CLASSES,
+    FUNCTIONS,
+    VALUES,
+    client_page,
+    entries_of,
+    members_of,
+    sections_of,
+)
 
 pytestmark = pytest.mark.lint
 
@@ -18,7 +26,7 @@ METHODS = {
     f"{cls.__name__}.{name}": member
     for cls in CLASSES
     for name, member in members_of(cls).items()
-    if callable(member)
+    if inspect.isroutine(member)
 } | {function.__name__: function for function in FUNCTIONS}
 
 
@@ -60,6 +68,12 @@ def test_results_and_settings_document_each_field() -> None:
     for cls in VALUES:
         documented = entries_of(sections_of(cls)["Attributes"])
         assert list(documented) == list(inspect.signature(cls).parameters), cls.__name__
+
+
+def test_the_reference_has_every_name_and_method() -> None:
+    headings = {text.lstrip("# ") for text in client_page() if text.startswith("###")}
+    methods = {name for name in METHODS if not name.startswith("SyncClient.")}
+    assert {*dwcp.__all__, *methods} - headings == set(), "add them to TOPICS"
 
 
 def test_the_package_shows_exactly_the_listed_names() -> None:

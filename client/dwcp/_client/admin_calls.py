@@ -98,7 +98,7 @@ class AdminCalls(Calls):
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
-            >>> key = dwcp.Ed25519Signer.load(Path(".dwcp/client.key"))
+            >>> key = dwcp.Ed25519Signer.load(".dwcp/client.key")
             >>> await client.access(key.public_key) is None
             True
         """

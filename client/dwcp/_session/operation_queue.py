@@ -77,6 +77,9 @@ class Limits(Struct, frozen=True):
     apart_ms: int = 50
 
     def __post_init__(self) -> None:
+        for name in self.__struct_fields__:
+            if type(value := getattr(self, name)) is not int:
+                raise TypeError(f"Limits(): {name} must be int, not {type(value).__name__}")
         assert self.in_flight_max >= 1, "nothing could be sent"
         assert 1 <= self.window <= REPLICA_WINDOW, "replicas would refuse what is sent"
         assert 1 <= self.envelope_operations_max <= MAX_ENVELOPE_OPERATIONS

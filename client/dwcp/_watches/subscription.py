@@ -107,7 +107,10 @@ class Subscription:
 
     async def __anext__(self) -> WatchResponse:
         """Wait for the next response. Raises Compacted, Refused, ClientClosed, ClientFailed."""
-        assert self._entered, "use it in `async with`"
+        if not self._entered:
+            raise RuntimeError(
+                "the watch has not started: use it in a `with` or `async with` block"
+            )
         while not self._responses:
             if self._failure is not None:
                 raise self._failure

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, Literal, cast
 
+from dwcp._arguments import checked
 from dwcp.crdt.coverage import make_dot, session_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
@@ -99,6 +100,7 @@ class _Cut:
         return Delete(self.path, self.kind, tuple(self.ranges))
 
 
+@checked
 class Transaction:
     """The changes of one `with doc.edit()` block. Each takes effect in the local copy at once.
 

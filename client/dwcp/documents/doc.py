@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from dwcp import errors
+from dwcp._arguments import checked
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents
@@ -28,6 +29,7 @@ class Change:
     view: Value
 
 
+@checked
 class Doc:
     """A shared document: JSON that several clients can edit at the same time, also offline.
 

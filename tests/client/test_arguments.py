@@ -1,0 +1,62 @@
+"""A wrong type raises TypeError, for every parameter of every public method."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import pytest
+
+import dwcp
+from dwcp import Client
+from tools.python_reference import CLASSES, members_of, sections_of
+
+METHODS = {
+    f"{cls.__name__}.{name}": member
+    for cls in CLASSES
+    for name, member in members_of(cls).items()
+    if inspect.isroutine(member) and cls is not dwcp.SyncClient  # it calls those of Client
+} | {cls.__name__: cls for cls in CLASSES if "Args" in sections_of(cls)}
+
+
+async def test_every_parameter_refuses_an_object_of_an_unknown_type() -> None:
+    accepted = []
+    for title, method in METHODS.items():
+        parameters = dict(inspect.signature(method).parameters)
+        instance = [None] if parameters.pop("self", None) else []
+        for name, parameter in parameters.items():
+            if parameter.annotation in ("Value", "Any"):  # JSON is checked as a whole: BadValue
+                continue
+            is_rest = parameter.kind is parameter.VAR_POSITIONAL
+            args, kwargs = ([object()], {}) if is_rest else ([], {name: object()})
+            try:
+                await method(*instance, *args, **kwargs)
+            except Exception as error:  # noqa: BLE001
+                if not isinstance(error, TypeError) or f"{name} must be" not in str(error):
+                    accepted.append(f"{title}({name}): {error!r}")
+    assert accepted == []
+
+
+async def test_the_error_names_the_parameter_and_both_types(client: Client) -> None:
+    doc = client.doc("notes")
+    wrong: dict[str, Any] = {
+        "put(): value must be str | bytes, not int": lambda: client.put("k", 5),
+        "lease(): ttl_s must be int, not bool": lambda: client.lease(ttl_s=True),
+        "delete(): prefix must be str | bytes | None, not bool": (
+            lambda: client.delete("k", prefix=True)
+        ),
+        "watch(): filters must be Sequence[Filter], not str": (
+            lambda: client.watch("k", filters="NOPUT")
+        ),
+        "txn(): when must be Sequence[Condition | Compare], not list of Put": (
+            lambda: client.txn([dwcp.Put("k", "v")])
+        ),
+        "strategy(): path must be tuple[str, ...], not str": lambda: doc.strategy("title"),
+        "Limits(): read_ms must be int, not str": lambda: dwcp.Limits(read_ms="5"),
+    }
+    for message, call in wrong.items():
+        with pytest.raises(TypeError) as error:
+            await call()
+        assert str(error.value) == message
+    await client.put(bytearray(b"k"), memoryview(b"v"))
+    assert (await client.get("k")).value == b"v"

@@ -1,0 +1,208 @@
+"""SyncClient offers what Client offers, and so do the objects that it returns."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import dwcp
+from dwcp import SyncClient, sync
+from dwcp._blocking import LoopThread, Twin
+from support.client.loopback import Loopback
+from tools.python_reference import CLASSES, members_of
+
+TWINS = {cls: twin for cls, twin in Twin._by_class.items() if cls.__module__.startswith("dwcp")}
+PROTOCOLS = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__"}
+
+
+def public_names(cls: type) -> set[str]:
+    """Methods, properties, and the attributes that the class's code assigns."""
+    sources = (inspect.getsource(base) for base in cls.__mro__ if "dwcp" in base.__module__)
+    assigned = re.findall(r"self\.([a-z]\w*)(?=(?:, self\.\w+)*(?::[^=\n]+)? = )", "".join(sources))
+    return {*members_of(cls), *assigned}
+
+
+def test_every_class_that_waits_has_a_twin() -> None:
+    def waits(cls: type) -> bool:
+        members = (inspect.unwrap(member) for _, member in inspect.getmembers(cls, callable))
+        return any(inspect.iscoroutinefunction(m) or inspect.isasyncgenfunction(m) for m in members)
+
+    assert set(filter(waits, CLASSES)) - set(TWINS) - {SyncClient} == set()
+
+
+@pytest.mark.parametrize("cls", TWINS, ids=lambda cls: cls.__name__)
+def test_a_twin_has_the_names_and_signatures_of_its_original(cls: type) -> None:
+    twin = TWINS[cls]
+    assert twin.__name__ == f"Sync{cls.__name__}"
+    assert public_names(twin) == public_names(cls)
+    for theirs, ours in PROTOCOLS.items():
+        assert hasattr(twin, ours) == hasattr(cls, theirs), ours
+    for name, original in members_of(cls).items():
+        member = getattr(twin, name)
+        if isinstance(original, property):
+            declared = next(
+                base.__annotations__[name] for base in twin.__mro__ if name in vars(base)
+            )
+            wanted = original.fget.__annotations__["return"].replace("asyncio.", "")
+            assert declared.replace("Sync", "") == wanted, name
+        else:
+            assert member.__name__ == name
+            assert inspect.signature(member) == inspect.signature(original), name
+            assert not inspect.iscoroutinefunction(member), name
+            assert not re.search(r"await |async ", member.__doc__), name
+
+
+@pytest.fixture
+def members() -> Iterator[Loopback]:
+    """Members in another thread, so that a test may block."""
+    thread = LoopThread()
+    thread.start()
+
+    async def serve() -> AsyncIterator[Loopback]:
+        async with Loopback(time.time_ns() // 1_000_000) as loopback:
+            yield loopback
+
+    serving = serve()
+    yield thread.run(lambda: anext(serving))
+    thread.run(serving.aclose)
+    thread.stop()
+
+
+@pytest.fixture
+def client(members: Loopback) -> Iterator[SyncClient]:
+    with SyncClient.connect(members.members.genesis, members.members.client) as started:
+        yield started
+
+
+def test_scans_watches_and_leases_block(client: SyncClient) -> None:
+    keys = [b"k/%03d" % number for number in range(300)]
+    with client.lease(60) as lease, client.watch(prefix="k/1") as watch:
+        written = client.execute(*(dwcp.Put(key, "", lease=lease.id) for key in keys))
+        scan = client.scan(prefix="k/")
+        assert ([kv.key for kv in scan], scan.revision) == (keys, written.revision)
+        assert [next(watch).events[0].kv.key for _ in range(100)] == keys[100:200]
+        assert watch.poll(1) is None
+        assert isinstance(lease.lost, sync.SyncEvent)
+        assert not lease.lost.wait(0.001)
+    assert client.get(prefix="k/") == []
+    with pytest.raises(dwcp.ClientClosed, match="watch ended"):
+        list(watch)
+    with pytest.raises(RuntimeError, match="has not started"):
+        next(client.watch("k"))
+
+
+def test_the_client_pauses_during_an_edit(client: SyncClient) -> None:
+    doc = client.doc("notes")
+    changes = doc.changes()
+    assert next(changes).view == {}
+    with ThreadPoolExecutor() as pool, doc.edit() as edit:
+        edit.set("a", 1)
+        seen = pool.submit(doc.view)
+        with pytest.raises(TimeoutError):
+            seen.result(0.05)
+        edit.set("b", 2)
+        assert doc.name == "notes"
+        with pytest.raises(RuntimeError, match="would wait forever"):
+            client.get("k")
+    assert seen.result() == next(changes).view == {"a": 1, "b": 2}
+    with suppress(KeyboardInterrupt), doc.edit() as edit:
+        edit.set("a", 3)
+        raise KeyboardInterrupt
+    assert doc.view() == {"a": 1, "b": 2}
+
+
+def test_closing_ends_the_calls_of_other_threads(client: SyncClient) -> None:
+    with ThreadPoolExecutor() as pool, client.lease(60) as lease:
+        changes = client.doc("notes").changes()
+        waiting = pool.submit(list, changes)
+        client.put("k", "v", lease=lease.id)
+        client.close()
+        assert isinstance(waiting.exception(60), dwcp.ClientClosed)
+
+
+def test_a_callback_runs_in_the_callers_thread_and_may_use_the_client(client: SyncClient) -> None:
+    async def apply(function: Callable[[str], Awaitable[object]]) -> object:
+        return await function("k")
+
+    run = client._thread.run
+    assert run(apply, lambda key: (client.get(key), threading.current_thread())) == (
+        None,
+        threading.current_thread(),
+    )
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        run(apply, lambda _: next(iter(())))
+
+
+def test_an_interrupted_call_is_cancelled() -> None:
+    thread, cancelled = LoopThread(), threading.Event()
+
+    async def forever() -> None:
+        try:
+            while True:  # the caller is waiting by now, and repeating covers a lost signal
+                await asyncio.sleep(0.05)
+                if not interrupted:
+                    signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        finally:
+            cancelled.set()
+
+    def interrupt(*_: object) -> None:
+        if not interrupted:
+            interrupted.append(True)
+            raise KeyboardInterrupt
+
+    interrupted: list[bool] = []
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    thread.start()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            thread.run(forever)
+        assert cancelled.wait(60)
+    finally:
+        thread.stop()
+        signal.signal(signal.SIGUSR1, before)
+
+
+TYPED = """
+from typing import assert_type
+import dwcp
+from dwcp.crdt import Transaction
+
+with dwcp.SyncClient.from_directory(".dwcp", deadline_ms=1) as client:
+    assert_type(client, dwcp.SyncClient)
+    assert_type(client.put("k", "v"), dwcp.PutResult)
+    assert_type(client.get("k"), dwcp.KeyValue | None)
+    assert_type(client.get(prefix="k"), list[dwcp.KeyValue])
+    assert_type(next(client.scan(prefix="k")), dwcp.KeyValue)
+    assert_type(client.txn(when=[dwcp.Key("k").value == "v"]), dwcp.TxnResult)
+    with client.watch("k") as watch, client.lease(5) as lease, client.doc("d").edit() as edit:
+        assert_type(next(watch), dwcp.WatchResponse)
+        assert_type(lease.lost.wait(1), bool)
+        assert_type(edit, Transaction)
+    assert_type(next(client.doc("d").changes()), dwcp.Change)
+    client.put("k", 5)  # type: ignore[arg-type]
+    client.watch(prefx="k")  # type: ignore[call-arg]
+dwcp.SyncClient.from_directory(5)  # type: ignore[arg-type]
+dwcp.Clinet  # type: ignore[attr-defined]
+"""
+
+
+@pytest.mark.e2e
+def test_a_type_checker_knows_the_types(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ".", "-c", TYPED]
+    paths = {"MYPYPATH": str(Path(dwcp.__file__).parents[1])}
+    done = subprocess.run(
+        command, cwd=tmp_path, env=paths, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
