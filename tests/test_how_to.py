@@ -139,9 +139,8 @@ def test_the_migrate_guide_works(here: Path, peer: Peer) -> None:
 def test_the_backup_guide_works(here: Path) -> None:
     with Page("how-to/backup.md", here) as page:
         up(page)
-        page.sh("mkdir backups && dwcp put a 1")
-        page.own = {" /backups": f" {here}/backups"}
-        page.run("dwcp backup create")
+        page.sh("dwcp put a 1")
+        page.run("mkdir", "dwcp backup create")
         (file,) = here.glob("backups/*.dwcpbackup")
         page.own["demo-20260101T020000Z.dwcpbackup"] = file.name
         page.own["5d41..."] = json.loads(page.sh("dwcp status -o json"))["genesisHash"]

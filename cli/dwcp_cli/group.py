@@ -14,7 +14,7 @@ from typing import Final
 import click
 from click.shell_completion import CompletionItem
 
-from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, fail
+from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, exit_on_os_errors, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.examples import EXAMPLES, add_examples
 
@@ -155,7 +155,7 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command."""
-        with if_interrupted():
+        with if_interrupted(), exit_on_os_errors():
             return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

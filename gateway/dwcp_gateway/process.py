@@ -30,6 +30,7 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.garbage_collection import collect_rarely
 from dwcp_runtime.http_server import HttpServer
+from dwcp_runtime.os_errors import explain
 from dwcp_runtime.readiness import KubeletProbes
 
 EXIT_NO_CLUSTER: Final = 3
@@ -157,9 +158,9 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
 def _cannot_listen(options: Options, error: OSError) -> int:
     addresses = [address for address in (options.listen, options.probes) if address is not None]
     where = " or ".join(join_address(*address) for address in addresses)
-    return _fail(EXIT_ADDRESS, f"can't listen on {where}: {error.strerror}")
+    return _fail(EXIT_ADDRESS, f"can't listen on {where}: {error}. Choose another address")
 
 
 def _fail(code: int, message: str) -> int:
-    print(f"Error: {message}", file=sys.stderr, flush=True)
+    print(f"Error: {explain(message)}", file=sys.stderr, flush=True)
     return code

@@ -97,7 +97,7 @@ def test_built_in_commands_do_not_search_for_entry_points(monkeypatch: pytest.Mo
 def test_without_a_cluster_the_error_says_what_to_do(arguments: list[str], tmp_path: Path) -> None:
     result = CliRunner().invoke(dwcp, [*arguments, "--data", str(tmp_path)])
     assert result.exit_code == 3
-    assert "dwcp up --data" in result.output
+    assert "dwcp up --create --data" in result.output
 
 
 @pytest.mark.parametrize("arguments", [["put", "k"], ["get"], ["del", "k", "--timeout", "0"]])

@@ -170,4 +170,4 @@ def test_unusable_tls_files_are_refused_at_the_start(tmp_path: Path) -> None:
 async def test_a_directory_without_a_cluster_is_an_error_with_a_hint(tmp_path: Path) -> None:
     code, _, problem = await dwcp(tmp_path, "gateway")
     assert code == 3
-    assert "start one with `dwcp up" in problem
+    assert "create one with `dwcp up" in problem

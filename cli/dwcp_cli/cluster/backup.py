@@ -9,6 +9,7 @@ import sys
 import time
 from datetime import datetime
 from pathlib import Path
+from shlex import quote
 from tempfile import TemporaryDirectory
 from typing import Final
 
@@ -17,10 +18,12 @@ import click
 from dwcp.errors import BadCluster
 from dwcp_cli.common.exit_codes import (
     EXIT_NO_ANSWER,
+    EXIT_NO_CLUSTER,
     EXIT_REFUSED,
     exit_on,
     exit_on_admin_errors,
     fail,
+    print_error,
 )
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, row_text, show, warn
@@ -32,6 +35,7 @@ from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.os_errors import explain
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 
@@ -166,7 +170,10 @@ def create(
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     if not location.startswith(S3_SCHEME) and not Path(location).is_dir():
-        fail(EXIT_REFUSED, f"{location} is not a directory: create it, or name another with --to")
+        create_it = (
+            "" if Path(location).exists() else f"create it with `mkdir -p {quote(location)}`, or "
+        )
+        fail(EXIT_REFUSED, f"{location} is not a directory: {create_it}name another with --to")
     policy = Policy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
@@ -177,9 +184,10 @@ def create(
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            code = EXIT_REFUSED if isinstance(error, BackupError | OSError) else EXIT_NO_ANSWER
-            row = {"error": str(error)[:3000]}
-            click.echo(f"Error: {error}", err=True)
+            code = EXIT_NO_CLUSTER if isinstance(error, BadCluster) else EXIT_REFUSED
+            code = EXIT_NO_ANSWER if isinstance(error, NotTakenError) else code
+            row = {"error": explain(error)[:3000]}
+            print_error(error)
         else:
             _show(row)
         if result is not None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dwcp_cli.cluster.members import DATA, TIMEOUT, local_cluster
+from dwcp_cli.common.advice import completed
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.output import RESULT, say, show, table
 from dwcp_cli.common.progress import progress
@@ -57,7 +58,7 @@ def add(
     rights = {"read": list(read), "write": list(write), "admin": admin}
     wanted = rights if read or write or admin else None
     _change(data_dir, lambda layout: add_client(layout, name, wanted, timeout_s), timeout_s)
-    say(f"its files: `dwcp admin client export {name} DIR --data {data_dir}`")
+    say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 
 
 @client.command()

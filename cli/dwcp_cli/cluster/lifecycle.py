@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp.wire.members.modes import describe_network
+from dwcp_cli.common.advice import completed
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_CLUSTER,
@@ -99,6 +100,11 @@ WATCH: Final = click.option(
     help="The manifest (a DWCPCluster). Not needed to start an existing cluster again.",
 )
 @_data_option
+@click.option(
+    "--create",
+    is_flag=True,
+    help="If DIR has no cluster, create one with four members. Not needed with -f, or for ./.dwcp.",
+)
 @click.option("--detach", is_flag=True, help="Leave the supervisor running in the background.")
 @click.option(
     "--dry-run", is_flag=True, help="Only check the manifest, and show what would change."
@@ -119,7 +125,8 @@ WATCH: Final = click.option(
     show_default=True,
     envvar="DWCP_GATEWAY",
     metavar="PORT|off",
-    help="The port on localhost for etcd's clients.",
+    help="The port on localhost for etcd's clients and the console. You can change it "
+    "while the cluster runs.",
 )
 @click.option("--allow-test-strategies", is_flag=True, hidden=True)
 @RESULT
@@ -127,6 +134,7 @@ def up(
     file: Path | None,
     data_dir: Path,
     *,
+    create: bool,
     detach: bool,
     dry_run: bool,
     timeout_s: float,
@@ -143,23 +151,28 @@ def up(
     from dwcp_operator.local.control import run_here
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
 
-    # With --data, a missing directory is more likely a typo or a disk that is not mounted.
-    source = click.get_current_context().get_parameter_source("data_dir")
-    is_default = file is None and source is click.core.ParameterSource.DEFAULT
-    if is_default and not data_dir.exists():
+    # Elsewhere, a missing cluster is more likely a typo or a disk that is not mounted. An empty one
+    # in its place would look to etcd's clients as if all their keys had been deleted.
+    may_create = file is None and (create or data_dir == Path(".dwcp"))
+    if is_default := may_create and not (data_dir / "cluster.json").exists():
         file = DEFAULT_MANIFEST
     if dry_run:
         _preview(file, data_dir)
         return
-    if is_default and file is not None:
-        say(f"Creating a cluster with four members in {data_dir}.")
     try:
         layout, lock = _prepare(file, data_dir)
     except AlreadyRunningError as running:
-        if file is None:
+        source = click.get_current_context().get_parameter_source("gateway_port")
+        if source is click.core.ParameterSource.COMMANDLINE:
+            _move_gateway(data_dir, gateway_port, is_only_change=file is None)
+        elif file is None:
             fail(EXIT_REFUSED, running)
-        _apply(file, data_dir, timeout_s)
+        if file is not None:
+            _apply(file, data_dir, timeout_s)
         return
+    if is_default:
+        say(f"Creating a cluster with four members in {data_dir}.")
+    layout.gateway_port.unlink(missing_ok=True)
     if detach:
         _detach(layout, lock, timeout_s, gateway_port, allow_strategies=allow_test_strategies)
         return
@@ -206,6 +219,43 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
         with if_interrupted(CHANGE_CONTINUES):
             status = follow(layout, generation, timeout_s, _print_event)
     show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
+
+
+def _move_gateway(data_dir: Path, port: int | None, *, is_only_change: bool) -> None:
+    """Give the gateway of the running cluster another port, or stop it."""
+    from dwcp_operator.local import gateway
+    from dwcp_operator.local.control import GATEWAY_S_MAX, wait_gone
+    from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.ports import is_free
+
+    layout = Layout(data_dir.absolute())
+    if port not in (None, gateway.running_port(layout)) and not is_free(port or 0):
+        fail(EXIT_REFUSED, gateway.port_in_use(layout, port or 0))
+    old = gateway.find_gateway(layout)
+    gateway.request_port(layout, port)
+    if port is not None:
+        is_done = _await_gateway(layout, port)
+    else:
+        is_done = old is None or wait_gone([old], time.monotonic() + GATEWAY_S_MAX)
+    if not is_done:
+        fail(EXIT_REFUSED, f"the gateway has not changed yet: see {layout.supervisor_log}")
+    if is_only_change:
+        show({"gatewayPort": port}, f"The gateway is {f'on port {port}' if port else 'off'}.")
+
+
+def _await_gateway(layout: Layout, port: int) -> bool:
+    """Print the gateway's addresses once it answers, or else why it doesn't."""
+    from dwcp_operator.local.control import wait_gateway
+    from dwcp_operator.local.gateway import answers, port_in_use
+
+    if wait_gateway(layout, port):
+        endpoint = "" if port == 2379 else f" --endpoints 127.0.0.1:{port}"
+        say(f"etcd's clients can use http://127.0.0.1:{port}: etcdctl{endpoint} put a b")
+        say(f"Console: http://127.0.0.1:{port}/console/")
+        return True
+    silent = f"the gateway does not answer on port {port}: see {layout.supervisor_log}"
+    say(f"Warning: {port_in_use(layout, port) if answers(port) else silent}")
+    return False
 
 
 def _preview(file: Path | None, data_dir: Path) -> None:
@@ -268,7 +318,7 @@ def _detach(
     *,
     allow_strategies: bool,
 ) -> None:
-    from dwcp_operator.local.control import down, start_detached, wait_available, wait_gateway
+    from dwcp_operator.local.control import down, start_detached, wait_available
     from dwcp_operator.local.errors import LocalError
 
     supervisor = start_detached(
@@ -287,14 +337,7 @@ def _detach(
         raise
     _print_up(layout, status)
     if gateway_port is not None:
-        if wait_gateway(layout, gateway_port):
-            say(f"etcd's clients can use http://127.0.0.1:{gateway_port}: etcdctl put a b")
-            say(f"Console: http://127.0.0.1:{gateway_port}/console/")
-        else:
-            say(
-                f"No gateway for etcd's clients runs on port {gateway_port}: see "
-                f"{layout.supervisor_log}, or choose another port with --gateway"
-            )
+        _await_gateway(layout, gateway_port)
     say(f"The supervisor runs in the background (pid {supervisor.pid}).")
 
 
@@ -303,16 +346,17 @@ def _print_event(line: str) -> None:
 
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
+    from dwcp._client.directory import data_flag
     from dwcp_operator.local.control import printable
     from dwcp_operator.status.cluster_status import is_available
 
     show(status.manifest(), _members_table(printable(layout, status)["members"]))
-    data = _relative(layout.root)
+    data = data_flag(_relative(layout.root))
     for condition in status.conditions:
         if (condition.type, condition.status) in (("Available", "False"), ("Degraded", "True")):
             say(f"Warning: {cell_text(condition.message)}")
     if is_available(status):
-        say(f"Available. Try: dwcp put --data {data} colour blue; dwcp get --data {data} colour")
+        say(f"Available. Try: dwcp put {data} colour blue; dwcp get {data} colour")
 
 
 def _relative(path: Path) -> Path:
@@ -340,10 +384,7 @@ def down(data_dir: Path) -> None:
     if not stopped:
         show({"stopped": False}, f"nothing runs in {data_dir}")
     else:
-        show(
-            {"stopped": True},
-            f"The data stays: bring it up again with `dwcp up --data {data_dir}`.",
-        )
+        show({"stopped": True}, completed("The data stays: bring it up again with `dwcp up`."))
 
 
 def _open_layout(data_dir: Path) -> Layout:

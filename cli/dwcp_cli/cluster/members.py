@@ -102,7 +102,9 @@ def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: fl
         with exit_on(EXIT_BAD_INPUT, ManifestError):
             wanted = load_manifest(file).spec.replicas
         if replicas not in (None, wanted):
-            raise click.UsageError(f"{file} says {wanted} replicas, and --replicas {replicas}")
+            raise click.UsageError(
+                f"{file} has spec.replicas {wanted}, but you gave --replicas {replicas}"
+            )
         replicas = wanted
     if replicas is None:
         raise click.UsageError("give --replicas N, or -f FILE with spec.replicas")
@@ -148,7 +150,7 @@ def _print_epoch(status: ClusterStatus) -> None:
 def local_cluster(data_dir: Path) -> Iterator[Layout]:
     """Open a local cluster. If the block's change is refused, exit with the error message."""
     from dwcp.identity import KeyFileError
-    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.errors import LocalError, NotADataDirectoryError
     from dwcp_operator.local.layout import open_layout
     from dwcp_operator.local.ports import NoFreePortsError
     from dwcp_operator.resource.manifest import ManifestError
@@ -156,5 +158,9 @@ def local_cluster(data_dir: Path) -> Iterator[Layout]:
     with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
         layout = open_layout(data_dir)[0]
     refusals = (LocalError, NoFreePortsError, KeyFileError)
-    with exit_on(EXIT_REFUSED, *refusals), if_interrupted(CHANGE_CONTINUES):
+    with (
+        exit_on(EXIT_REFUSED, *refusals),
+        exit_on(EXIT_NO_CLUSTER, NotADataDirectoryError),
+        if_interrupted(CHANGE_CONTINUES),
+    ):
         yield layout

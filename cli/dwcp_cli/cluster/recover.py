@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -45,6 +46,7 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None, timeout_s: fl
     what would be lost. It prepares the new directory, with the same keys; `dwcp up` starts it. The
     old members must never come back.
     """
+    from dwcp._client.directory import data_flag
     from dwcp_operator.backups.errors import BackupError
     from dwcp_operator.backups.recovery import QuorumAliveError, draft_recovery
 
@@ -66,6 +68,6 @@ def recover(data_dir: Path, new_dir: Path, lose_above: int | None, timeout_s: fl
             recovery.commit()
     show(
         {"index": index, "directory": str(new_dir), "loss": loss},
-        f"recovered up to entry {index}: start it with `dwcp up --data {new_dir} "
-        f"-f {new_dir / 'manifest.yaml'}`",
+        f"recovered up to entry {index}: start it with `dwcp up {data_flag(new_dir)} "
+        f"-f {shlex.quote(str(new_dir / 'manifest.yaml'))}`",
     )

@@ -8,6 +8,9 @@ from typing import Final, NoReturn
 
 import click
 
+from dwcp_cli.common.advice import completed
+from dwcp_runtime.os_errors import describe, explain
+
 EXIT_REFUSED: Final = 1
 """The cluster refused the request, or a verification failed."""
 EXIT_BAD_INPUT: Final = 2
@@ -15,10 +18,29 @@ EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
 
 
+def print_error(message: object) -> None:
+    """Print an error in plain words, with advice that fits the user's options."""
+    click.echo(f"Error: {completed(explain(message))}", err=True)
+
+
 def fail(code: int, message: object) -> NoReturn:
     """Print the error and exit."""
-    click.echo(f"Error: {message}", err=True)
+    print_error(message)
     raise SystemExit(code)
+
+
+@contextmanager
+def exit_on_os_errors() -> Iterator[None]:
+    """Fail with a sentence instead of a traceback if a file or a socket cannot be used."""
+    try:
+        yield
+    except BrokenPipeError:
+        raise  # the reader of our output has ended, and click exits quietly
+    except OSError as error:
+        fail(EXIT_REFUSED, describe(error))
+    except click.ClickException as error:
+        vars(error)["message"] = explain(error.message)
+        raise
 
 
 @contextmanager

@@ -10,6 +10,8 @@ from typing import Final
 
 import click
 
+from dwcp_cli.common.advice import completed
+
 EXIT_INTERRUPTED: Final = 130
 CHANGE_CONTINUES: Final = (
     "A change that has begun continues without this command: see `dwcp status`."
@@ -22,7 +24,7 @@ def if_interrupted(outcome: str = "") -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        click.echo(f"\nInterrupted. {outcome}".rstrip(), err=True)
+        click.echo(f"\nInterrupted. {completed(outcome)}".rstrip(), err=True)
         raise click.exceptions.Exit(EXIT_INTERRUPTED) from None
 
 

@@ -32,7 +32,9 @@ EPILOG: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 6 kept here, and not yet "
     "confirmed by f+1 members: it is sent again by the next command."
 )
-MAY_BE_SAVED: Final = "If the edit was saved, the next command sends it: see `dwcp doc get`."
+MAY_BE_SAVED: Final = (
+    "If the edit was saved, the next command sends it: read the document before you edit again."
+)
 TOKEN_S: Final = 3600
 LOCK_RETRY_S: Final = 0.05
 SYNC_S_MAX: Final = 3.0

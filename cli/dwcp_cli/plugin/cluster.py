@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from dwcp_cli.common.advice import STATUS_COMMAND
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED
 from dwcp_cli.common.options import stacked
 from dwcp_cli.common.output import cell_text, warn
@@ -68,6 +69,7 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
             advice = "see `kubectl get dwcp -A`, and name the namespace with -n"
             raise KubeError(EXIT_NO_CLUSTER, f"no DWCPCluster {name} in this namespace: {advice}")
         with closing(KubeCluster(kubectl, raw, client)) as cluster:
+            context.meta[STATUS_COMMAND] = cluster.command_line(f"dwcp status {name}")
             command(cluster, **arguments)
 
     return KUBECTL_OPTIONS(run)
@@ -199,9 +201,7 @@ class KubeCluster:
         try:
             with asyncio.Runner(loop_factory=Loop) as runner:
                 return runner.run(work)
-        except (errors.TimedOut, errors.NotEnoughReplies) as error:
-            status = self.command_line(f"dwcp status {self.name}")
-            error.args = (str(error).replace("`dwcp status`", status),)
+        except (errors.TimedOut, errors.NotEnoughReplies):
             for (pod, _), forward in self._forwards.items():
                 if forward.problem:
                     warn(f"cannot forward a port to {pod}: {cell_text(forward.problem)}")

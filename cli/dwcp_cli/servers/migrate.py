@@ -310,4 +310,7 @@ def _run(work: Coroutine[Any, Any, _Result], sides: Sides) -> _Result:
     except (MigrationError, errors.DWCPError) as error:
         fail(EXIT_REFUSED, error)
     except OSError as error:
-        fail(EXIT_ADDRESS, f"can't listen: {error.strerror or error}")
+        fail(
+            EXIT_ADDRESS,
+            f"can't listen: {error}. Choose other addresses with --listen and --control",
+        )

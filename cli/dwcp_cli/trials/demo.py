@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import signal
 import tempfile
 import time
@@ -45,7 +46,7 @@ def demo(file: Path) -> None:
     except FAILURES as error:
         for name, lines in cluster.log_tails().items():  # first, so that the reason stays visible
             click.echo("\n".join([f"--- {name}", *lines]), err=True)
-        click.echo(f"\nRepeat it: dwcp demo --file {file}", err=True)
+        click.echo(f"\nRepeat it: dwcp demo --file {shlex.quote(str(file))}", err=True)
         click.echo(f"The demo failed: {type(error).__name__}: {error}".strip(), err=True)
         raise click.exceptions.Exit(EXIT_REFUSED) from None
     finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
@@ -37,6 +38,26 @@ class ClientFiles(Struct, frozen=True):
     records: tuple[CertifiedRecord, ...]
 
 
+def data_flag(directory: Path) -> str:
+    """The option that names this directory in a suggested command."""
+    return f"--data {shlex.quote(str(directory))}"
+
+
+def no_cluster(directory: Path) -> str:
+    """The error message for a directory that lacks a cluster's files, with advice that fits it."""
+    names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
+    if "cluster.json" in names:
+        advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
+    elif GENESIS_FILE in names:
+        advice = "these are a client's files. This command needs the cluster's own directory"
+    elif names or directory.is_file():
+        advice = "name the right directory"
+    else:
+        options = "" if directory == Path(".dwcp") else f" --create {data_flag(directory)}"
+        advice = f"create one with `dwcp up{options}`, or name the right directory"
+    return f"no cluster in {directory}: {advice}"
+
+
 def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFiles:
     """Read the directory, with the client's key in `key_file`. Raises BadCluster."""
     try:
@@ -46,10 +67,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         authority = _authority(directory / AUTHORITY_FILE)
         records = stored_records(directory)
     except (FileNotFoundError, NotADirectoryError):
-        raise errors.BadCluster(
-            f"no cluster in {directory}: start one with `dwcp up --data {directory}`, "
-            "or name the right directory"
-        ) from None
+        raise errors.BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
         raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
     return ClientFiles(genesis, key, authority, directory / DOCUMENTS_FILE, records)

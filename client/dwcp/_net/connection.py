@@ -112,7 +112,10 @@ class Connection(Generic[MessageT]):
                 if isinstance(fault, AnotherMember):
                     self._on_refusal()  # it may have changed its key
             except (OSError, Disconnected) as error:  # TimeoutError and ssl.SSLError are OSErrors
-                self.problem = str(error) or type(error).__name__
+                is_refused = isinstance(error, ConnectionRefusedError)
+                self.problem = (
+                    "connection refused" if is_refused else str(error) or type(error).__name__
+                )
                 wait_ms = RECONNECT_MS_MIN if self.up else min(wait_ms * 2, RECONNECT_MS_MAX)
                 if isinstance(error, Disconnected) and error.reason in REFUSALS:
                     self.problem = "it does not know this client's key"

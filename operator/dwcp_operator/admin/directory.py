@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE, stored_records, trust_in
+from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored_records, trust_in
 from dwcp._net.tls import Trust
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
@@ -24,10 +24,10 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
     """Load the genesis, and verify its signatures. Raises AdminError."""
     try:
         signed: SignedGenesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
-    except OSError:
-        raise NoClusterError(f"no cluster in {data_dir}: name its directory with --data") from None
-    except msgspec.DecodeError as error:
-        raise NoClusterError(f"the genesis in {data_dir} cannot be read: {error}") from None
+    except (FileNotFoundError, NotADirectoryError):
+        raise NoClusterError(no_cluster(data_dir)) from None
+    except (msgspec.DecodeError, OSError) as error:
+        raise NoClusterError(f"the cluster in {data_dir} cannot be read: {error}") from None
     if (problem := check_genesis(signed, Ed25519Verifier())) is not None:
         raise AdminError(problem)
     return signed

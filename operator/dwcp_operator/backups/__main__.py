@@ -15,6 +15,7 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import Directory
+from dwcp_runtime.os_errors import explain
 
 TIMEOUT_S: Final = 60.0
 
@@ -28,7 +29,7 @@ def main() -> None:
             attempt = Attempt(data_dir, None, catalog, Path(scratch), "", warn)
             attempt.run(Policy(incremental=0, keep=None, keep_days=0), TIMEOUT_S)
     except (AdminError, BackupError, BadCluster, NotTakenError, OSError) as error:
-        sys.exit(str(error))
+        sys.exit(explain(error))
 
 
 if __name__ == "__main__":

@@ -46,7 +46,9 @@ def read_key(path: Path | None) -> bytes | None:
     except ValueError:
         key = b""
     if len(key) != KEY_BYTES:
-        raise BackupError(f"{path} is not a key of 64 hex digits: use `dwcp backup keygen`")
+        raise BackupError(
+            f"{path} is not a key of 64 hex digits: name a file that `dwcp backup keygen` wrote"
+        )
     return key
 
 

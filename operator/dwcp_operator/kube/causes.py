@@ -127,7 +127,7 @@ def _of_exit(container: Object) -> Iterator[Cause]:
         yield Cause(CauseReason.MEMORY, text)
     elif backs_off or (container.get("restartCount", 0) >= 2 and _run_s(ended) < SHORT_RUN_S):
         last_line = _detail((ended.get("message") or "").strip().rpartition("\n")[2])
-        why = last_line or "see `kubectl logs --previous`"
+        why = last_line or "its log before the last restart says why"
         text = f"the container {name} keeps ending with exit code {ended.get('exitCode')}: {why}"
         yield Cause(CauseReason.CRASH, text)
 

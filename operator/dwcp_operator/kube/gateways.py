@@ -135,7 +135,8 @@ class Gateways:
         for cause in dict.fromkeys(causes):
             yield Concern(cause.reason, f"Gateways: {cause.reason}", f"{name}: {cause.text}")
         if not causes and time.monotonic() - self._waiting_since_s >= deadline_s:
-            message = f"not all gateways are ready: see `kubectl logs deployment/{name}`"
+            logs = f"`kubectl logs deployment/{name} -n {snapshot.subject.namespace}`"
+            message = f"not all gateways are ready: see {logs}"
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)
 
     def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[None]]:

@@ -21,13 +21,12 @@ from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
-from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
+from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.files import last_lines
-from dwcp_operator.local.gateway import answers, find_gateway
+from dwcp_operator.local.gateway import answers, find_gateway, running_port
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
-from dwcp_operator.local.ports import is_free
 from dwcp_operator.local.processes import (
     SUPERVISOR_MODULE,
     find_members,
@@ -89,7 +88,7 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
     idle = {
         "status": "False",
         "reason": "NotSupervised",
-        "message": f"no supervisor runs: start it with `dwcp up --data {layout.root}`",
+        "message": f"no supervisor runs: start it with `dwcp up {layout.flag}`",
     }
     shown = (c for c in status.conditions if c.type != "Stalled")
     conditions = tuple(
@@ -102,11 +101,11 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
 
 
 def newest_record(layout: Layout) -> EpochRecord:
-    """The newest epoch record that the supervisor has verified. Raises RefusedChangeError."""
+    """The newest epoch record that the supervisor has verified. Raises LocalError."""
     try:
         directory = read_directory(layout.root)
-    except BadCluster:
-        raise RefusedChangeError(f"the cluster in {layout.root} has not started yet") from None
+    except BadCluster as error:
+        raise NotADataDirectoryError(str(error)) from None
     return directory.records[-1].record if directory.records else directory.genesis.record
 
 
@@ -178,7 +177,7 @@ class _Start:
         what = f"the cluster was not available within {self._timeout_s:g} s"
         if _is_new(layout):
             return f"{what} and was stopped"
-        return f"{what}. It keeps running: see `dwcp status --data {layout.root}`"
+        return f"{what}. It keeps running: see `dwcp status {layout.flag}`"
 
 
 _SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
@@ -307,10 +306,8 @@ def wait_gateway(layout: Layout, port: int) -> bool:
     """Wait until the cluster's gateway answers on this port; False when it doesn't run there."""
     deadline = time.monotonic() + GATEWAY_S_MAX
     while time.monotonic() < deadline:
-        if find_gateway(layout) is None and not is_free(port):
-            return False  # the port is somebody else's
-        if find_gateway(layout) is not None and answers(port):
-            return True
+        if answers(port):  # then the supervisor has noted its gateway, if that is who answers
+            return running_port(layout) == port
         time.sleep(POLL_S)
     return False
 
@@ -334,7 +331,7 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
     if find_outdated(read_supervisor(layout)) is not None:
         raise StartFailedError(
             "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
-            f"`dwcp restart --data {layout.root}`"
+            f"`dwcp restart {layout.flag}`"
         )
     if open_layout(layout.root)[2].paused:
         raise StartFailedError(
@@ -371,8 +368,8 @@ def _time_left(status: ClusterStatus, spent_s: float, limit_s: float) -> str:
 
 def _still_running_message(layout: Layout, timeout_s: float) -> str:
     return (
-        f"the change was not complete within {timeout_s:g} s, and goes on: see `dwcp status --data "
-        f"{layout.root}` and {layout.supervisor_log}"
+        f"the change was not complete within {timeout_s:g} s, and goes on: see "
+        f"`dwcp status {layout.flag}` and {layout.supervisor_log}"
     )
 
 

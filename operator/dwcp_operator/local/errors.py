@@ -7,12 +7,8 @@ class LocalError(Exception):
     """The base of errors of local clusters."""
 
 
-class NoSuchDirectoryError(LocalError):
-    """The data directory does not exist."""
-
-
 class NotADataDirectoryError(LocalError):
-    """The directory exists, but it contains no cluster, or one from a newer version."""
+    """The directory contains no cluster that this version can read."""
 
 
 class AlreadyRunningError(LocalError):

@@ -6,6 +6,8 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -37,15 +39,17 @@ class LocalGateway:
         self._attempts = 0
         self._stopped_at = 0.0
         self._answers = False
+        self._requested_ns = 0
 
     def ensure_running(self, variables: Mapping[str, str]) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
         A gateway that runs with other environment `variables` is restarted.
         """
+        self._follow_request()
         if self._port is None or not self._layout.genesis.exists():
             return
-        revision = " ".join(variables.values())
+        revision = " ".join([str(self._port), *variables.values()])
         if self._process is None:
             self._start(self._port, variables, revision)
         elif not self._process.running():
@@ -57,6 +61,21 @@ class LocalGateway:
             self._answers = True
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
+
+    def _follow_request(self) -> None:
+        """Take the port from `request_port`. Each request counts, also for the same port."""
+        try:
+            written_ns = self._layout.gateway_port.stat().st_mtime_ns
+            if written_ns == self._requested_ns:
+                return
+            text = self._layout.gateway_port.read_text()
+            self._port = None if text == "off" else int(text)
+        except (OSError, ValueError):
+            return
+        self._requested_ns = written_ns
+        if self._port is None:
+            self.stop()
+            self._process, self._answers = None, False
 
     def stop(self) -> None:
         """Ask it to stop, if it runs."""
@@ -72,10 +91,7 @@ class LocalGateway:
         if time.monotonic() - self._stopped_at < (restart(self._attempts, 1).delay_ms or 0) / 1000:
             return
         if not ports.is_free(port):
-            self._emit(
-                f"port {port} is in use, so no gateway for etcd's clients was started: choose "
-                "another port with `dwcp up --gateway PORT`"
-            )
+            self._emit(port_in_use(self._layout, port))
             self._port = None
             return
         command = [
@@ -99,6 +115,34 @@ class LocalGateway:
 def find_gateway(layout: Layout) -> psutil.Process | None:
     """The gateway of this cluster, whoever started it."""
     return find_supervisor(read_process(layout.gateway_file))
+
+
+def port_of(gateway: psutil.Process) -> int:
+    """The port that a gateway was started with. Raises psutil.Error, KeyError once it has ended."""
+    return int(dict(pairwise(gateway.cmdline()))["--listen"].rpartition(":")[2])
+
+
+def running_port(layout: Layout) -> int | None:
+    """The port of this cluster's gateway, or None if it has none."""
+    gateway = find_gateway(layout)
+    with suppress(psutil.Error, KeyError):
+        return None if gateway is None else port_of(gateway)
+    return None
+
+
+def request_port(layout: Layout, port: int | None) -> None:
+    """Ask the running supervisor to move its gateway to this port. None stops the gateway."""
+    replace_file(layout.gateway_port, str(port or "off").encode())
+
+
+def port_in_use(layout: Layout, port: int) -> str:
+    """The message for a port that another program has, with a port that is free."""
+    nearby = range(port + 2, min(port + 100, 65_536))  # etcd's peers use the next one
+    free = next(filter(ports.is_free, nearby), None) or ports.choose(1)[0]
+    return (
+        f"port {port} is in use, so the gateway for etcd's clients and the console cannot listen "
+        f"there: use another port with `dwcp up --gateway {free} {layout.flag}`"
+    )
 
 
 def answers(port: int) -> bool:

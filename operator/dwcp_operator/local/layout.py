@@ -17,11 +17,11 @@ import yaml
 from msgspec import Struct
 from pydantic import ValidationError
 
+from dwcp._client.directory import data_flag, no_cluster
 from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
-    NoSuchDirectoryError,
     NotADataDirectoryError,
     RefusedChangeError,
 )
@@ -102,6 +102,8 @@ class Layout:
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.flag = data_flag(root)
+        """The option that names this directory in a suggested command."""
         self.cluster_file = root / "cluster.json"
         """Name, cluster id and ports."""
         self.manifest = root / "manifest.yaml"
@@ -128,6 +130,8 @@ class Layout:
         """Process id and start time of the supervisor."""
         self.gateway_file = root / "gateway.json"
         """Process id and start time of the gateway."""
+        self.gateway_port = root / "gateway-port"
+        """A port or `off`, which replaces the one that the running supervisor was started with."""
         self.lock = root / "supervisor.lock"
         """Held by the supervisor while it runs."""
         self.status = root / "status.json"
@@ -153,20 +157,14 @@ class Layout:
 
 
 def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
-    """An existing data directory. Raises NoSuchDirectoryError, NotADataDirectoryError."""
+    """An existing data directory. Raises NotADataDirectoryError."""
     layout = Layout(path.absolute())
-    if not path.exists():
-        raise NoSuchDirectoryError(
-            f"no such data directory: {path}: create a cluster there with "
-            f"`dwcp up -f FILE --data {path}`, or name the right directory"
-        )
     try:
         data = layout.cluster_file.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
-        raise NotADataDirectoryError(
-            f"{path} is not a data directory of dwcp (it has no cluster.json): "
-            "use the directory that you passed to `dwcp up --data`"
-        ) from None
+        raise NotADataDirectoryError(no_cluster(path)) from None
+    except OSError as error:
+        raise NotADataDirectoryError(f"the cluster in {path} cannot be read: {error}") from None
     try:
         cluster = msgspec.json.decode(data, type=ClusterFile)
     except msgspec.DecodeError as error:
@@ -196,8 +194,8 @@ class Lock:
         except BlockingIOError:
             file.close()
             raise AlreadyRunningError(
-                f"the cluster in {layout.root} is already running: see it with `dwcp status --data "
-                f"{layout.root}`, or stop it with `dwcp down --data {layout.root}`"
+                f"the cluster in {layout.root} is already running: see it with "
+                f"`dwcp status {layout.flag}`, or stop it with `dwcp down {layout.flag}`"
             ) from None
         return cls(file)
 
@@ -275,8 +273,8 @@ def check_backup(source: BackupSource, spec: ClusterSpec) -> tuple[Path, Origin]
 def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
     if wanted.spec.hibernate:
         raise RefusedChangeError(
-            "spec.hibernate stops the Pods of a cluster on Kubernetes; a local cluster is stopped "
-            f"with `dwcp down --data {layout.root}` and started again with `dwcp up`"
+            "spec.hibernate stops the Pods of a cluster on Kubernetes: remove it. To stop a local "
+            f"cluster, run `dwcp down {layout.flag}`"
         )
 
 

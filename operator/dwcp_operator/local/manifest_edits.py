@@ -36,7 +36,7 @@ Tree = dict[str, Any]
 def edit(layout: Layout, change: Callable[[Tree], None]) -> int:
     """Change the stored manifest, and return its generation. Raises RefusedChangeError."""
     if find_supervisor(read_supervisor(layout)) is None:
-        raise RefusedChangeError(f"no supervisor runs: run `dwcp up --data {layout.root}` first")
+        raise RefusedChangeError(f"no supervisor runs: run `dwcp up {layout.flag}` first")
     with changing(layout):
         cluster = open_layout(layout.root)[2]
         tree = cluster.model_dump(mode="json", by_alias=True, exclude_none=True)

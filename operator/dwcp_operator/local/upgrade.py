@@ -10,6 +10,7 @@ import psutil
 
 from dwcp_operator.local import control, manifest_edits
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
+from dwcp_operator.local.gateway import port_of
 from dwcp_operator.local.layout import Layout, Lock, read_process, read_supervisor
 from dwcp_operator.local.processes import (
     SUPERVISOR_MODULE,
@@ -37,7 +38,7 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
     # The gateway comes last: a new one may send requests that old members don't know.
     if (gateway := find_outdated(read_process(layout.gateway_file))) is not None:
         emit("upgrading the gateway")
-        port = int(dict(pairwise(gateway.cmdline()))["--listen"].rpartition(":")[2])
+        port = port_of(gateway)
         terminate(gateway)  # the supervisor starts it again
         stopped = control.wait_gone([gateway], time.monotonic() + timeout_s)
         if not (stopped and control.wait_gateway(layout, port)):
@@ -66,6 +67,6 @@ def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) ->
         if new.poll() is not None or time.monotonic() > deadline:
             raise StartFailedError(
                 "the new supervisor did not start, and the members keep running: see "
-                f"{layout.supervisor_log}, then run `dwcp up --detach --data {layout.root}`"
+                f"{layout.supervisor_log}, then run `dwcp up --detach {layout.flag}`"
             )
         time.sleep(control.POLL_S)

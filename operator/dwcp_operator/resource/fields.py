@@ -6,7 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any, Final, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, WithJsonSchema
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    ValidationError,
+    WithJsonSchema,
+    WrapValidator,
+)
 from pydantic.alias_generators import to_camel
 from pydantic_core import PydanticCustomError
 
@@ -37,14 +46,21 @@ class Model(BaseModel):
     )
 
 
-def checked(problem: Callable[[str], str | None]) -> AfterValidator:
+def checked(problem: Callable[[str], str | None]) -> WrapValidator:
     """A validator that refuses a value with the message that `problem` returns."""
 
-    def check(value: T) -> T:
-        refuse(problem(str(value)))
-        return value
+    def check(value: object, validate: Callable[[object], T]) -> T:
+        try:
+            valid = validate(value)
+        except ValidationError as error:
+            # Advise quotes around a number only if they help: `quota: 100` needs a unit.
+            if type(value) in (int, float) and error.errors()[0]["type"] == "string_type":
+                refuse(problem(str(value)))
+            raise
+        refuse(problem(str(valid)))
+        return valid
 
-    return AfterValidator(check)
+    return WrapValidator(check)
 
 
 def cel(*checks: tuple[str, str]) -> dict[str, JsonValue]:

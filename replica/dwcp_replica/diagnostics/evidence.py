@@ -16,7 +16,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, stored_records
+from dwcp._client.directory import EPOCHS_FILE, no_cluster, stored_records
 from dwcp._net.fetch_records import records_of
 from dwcp._net.fetch_status import ANSWER_BYTES_MAX
 from dwcp._net.http import open_session
@@ -51,10 +51,8 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
     """
     try:
         signed: SignedGenesis = decode_genesis(genesis_file.read_bytes())
-    except FileNotFoundError:
-        raise BadCluster(
-            f"no genesis at {genesis_file}: name the cluster's directory with --data"
-        ) from None
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise BadCluster(str(error) if data_dir is None else no_cluster(data_dir)) from None
     except msgspec.DecodeError as error:
         raise BadCluster(f"{genesis_file} is not a genesis record: {error}") from None
     chain = RecordChain(signed.record, Ed25519Verifier())

@@ -63,8 +63,8 @@ def test_a_missing_manifest_is_refused(tmp_path: Path) -> None:
 def test_up_without_a_manifest_needs_a_cluster(tmp_path: Path) -> None:
     result = run_up("--data", str(tmp_path / "d"))
     assert result.exit_code == 3
-    assert "no such data directory" in result.stderr
-    assert "dwcp up -f FILE" in result.stderr
+    assert "no cluster in" in result.stderr
+    assert "dwcp up --create" in result.stderr
 
 
 def test_a_directory_with_other_files_is_refused(tmp_path: Path) -> None:
@@ -87,14 +87,14 @@ def test_a_missing_directory_gives_exit_code_3(command: object, tmp_path: Path) 
     assert command in (down, status)
     result = CliRunner().invoke(command, ["--data", str(tmp_path / "d")])  # type: ignore[arg-type]
     assert result.exit_code == 3
-    assert "no such data directory" in result.stderr
+    assert "no cluster in" in result.stderr
 
 
 @pytest.mark.parametrize("command", [down, status])
 def test_a_directory_without_a_cluster_gives_exit_code_3(command: object, tmp_path: Path) -> None:
     result = CliRunner().invoke(command, ["--data", str(tmp_path)])  # type: ignore[arg-type]
     assert result.exit_code == 3
-    assert "is not a data directory of dwcp" in result.stderr
+    assert "no cluster in" in result.stderr
 
 
 LOADED = """
@@ -128,7 +128,7 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
     (tmp_path / "status.json").write_text(json.dumps(STATUS))
     os.utime(tmp_path / "status.json", (1, 1))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
-    assert (result.exit_code, "is not a data directory of dwcp" in result.stderr) == (3, True)
+    assert (result.exit_code, "no cluster in" in result.stderr) == (3, True)
 
 
 # A process started in the background inherits an ignored SIGINT.

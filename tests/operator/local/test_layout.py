@@ -8,7 +8,6 @@ from dwcp.wire.records import STATE_FORMAT
 from dwcp_operator.local.control import follow
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
-    NoSuchDirectoryError,
     NotADataDirectoryError,
     RefusedChangeError,
     StartFailedError,
@@ -106,9 +105,9 @@ def test_a_second_supervisor_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_missing_or_foreign_directory_is_refused_and_unchanged(tmp_path: Path) -> None:
-    with pytest.raises(NoSuchDirectoryError, match="no such data directory"):
+    with pytest.raises(NotADataDirectoryError, match="no cluster in"):
         open_layout(tmp_path / "missing")
-    with pytest.raises(NotADataDirectoryError, match="is not a data directory of dwcp"):
+    with pytest.raises(NotADataDirectoryError, match="no cluster in"):
         open_layout(tmp_path)
     (tmp_path / "holiday.jpg").write_bytes(b"")
     with pytest.raises(NotADataDirectoryError, match="holds something else"):

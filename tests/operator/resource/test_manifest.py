@@ -39,7 +39,10 @@ SPEC_PROBLEMS = {
     "trust: none": "spec.trust=none is not known: use Byzantine or Crash",
     "storage: 1Gi": "spec.storage=1Gi is not a mapping: write its fields below it, indented",
     "storage: {siz: 1Gi}": "spec.storage.siz is not a field: did you mean size?",
-    "storage: {size: 1}": "spec.storage.size=1 is not text: write it in quotes",
+    "storage: {size: 1}": "spec.storage.size=1 is not a size: "
+    "write a whole number and its unit, such as 1Gi or 500Mi",
+    "quota: 100": "spec.quota=100 is not a size: "
+    "write a whole number and its unit, such as 1Gi or 500Mi",
     'storage: {size: "0Gi"}': "spec.storage.size=0Gi is not a size: "
     "write a whole number and its unit, such as 1Gi or 500Mi",
     "storage: {size: 100Mi}": f"spec{store.VOLUME_TOO_SMALL}",
@@ -61,7 +64,8 @@ SPEC_PROBLEMS = {
     "write seconds or milliseconds, such as 2s or 500ms",
     "requestTimeout: 99ms": "spec.requestTimeout=99ms is out of range: use 100ms to 60s",
     "requestTimeout: 61s": "spec.requestTimeout=61s is out of range: use 100ms to 60s",
-    "requestTimeout: 2": "spec.requestTimeout=2 is not text: write it in quotes",
+    "requestTimeout: 2": "spec.requestTimeout=2 is not a duration: "
+    "write seconds or milliseconds, such as 2s or 500ms",
     "clients: default": "spec.clients=default is not a list: "
     "write one item per line, each with a hyphen",
     "clients: []": "spec.clients is too short: give at least 1",

@@ -1,0 +1,57 @@
+"""Turns errors of the operating system into sentences that say what to do."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Final
+
+_DRAFT_SUFFIX: Final = re.compile(r"\.[0-9a-f]{8}\.tmp$")
+_ADVICE: Final = {
+    errno.EEXIST: "{path} exists already: choose another name",
+    errno.EISDIR: "{path} is a directory: name a file",
+    errno.ENOTDIR: "a part of {path} is a file, not a directory: check the name",
+    errno.EROFS: "{path} is on a read-only file system: choose another place",
+    errno.ENOSPC: "no space is left for {path}: free some, or choose another disk",
+    errno.EDQUOT: "the disk quota leaves no space for {path}: free some, or choose another disk",
+}
+
+
+def describe(error: OSError) -> str:
+    """The error without its number, with advice if it is about a file."""
+    if type(error).__module__ == "ssl" or not error.errno:  # OpenSSL has its own numbers
+        return str(error) or type(error).__name__
+    reason = (os.strerror(error.errno) if error.errno > 0 else error.strerror or "").lower()
+    if not isinstance(error.filename, str | os.PathLike):
+        return reason
+    # After a failed rename, the second name is the one that the user chose.
+    path = Path(_DRAFT_SUFFIX.sub("", str(error.filename2 or error.filename)))
+    if error.errno == errno.ENOENT:
+        if os.path.isdir(path.parent):  # noqa: PTH112 - Path's method can raise
+            return f"{path} does not exist: check the name"
+        return f"the directory {path.parent} does not exist: check the name, or create it"
+    if error.errno in (errno.EACCES, errno.EPERM):
+        nearest = next((p for p in (path, *path.parents) if os.path.lexists(p)), path)
+        what = f"use {path}" if nearest == path else f"use {path.name} in {path.parent.absolute()}"
+        return (
+            f"no permission to {what}: choose another place, or change the permissions of "
+            f"{nearest.absolute()}"
+        )
+    return _ADVICE.get(error.errno, "{path}: {reason}").format(path=path, reason=reason)
+
+
+def explain(message: object) -> str:
+    """The text of `message`, in which each quoted OSError is replaced by its description.
+
+    It looks for the errors that led to `message`, or else to the error that is being handled.
+    """
+    text = str(message)
+    cause = message if isinstance(message, BaseException) else sys.exception()
+    while cause is not None:
+        if isinstance(cause, OSError) and str(cause):
+            text = text.replace(str(cause), describe(cause))
+        cause = cause.__context__
+    return text
