@@ -6587,7 +6587,7 @@ spec:
                 type: integer
                 default: 0
               replicas:
-                description: Number of members.
+                description: Number of members that are running.
                 type: integer
                 default: 0
               selector:
@@ -7001,7 +7001,8 @@ spec:
                       description: Base URL of the member's client API.
                       type: string
                     ready:
-                      description: Whether the member votes.
+                      description: Whether the member votes in the current term, and is not proven to
+                        have lied.
                       type: boolean
                     healthy:
                       description: Whether the member reports that it has committed recently, or is idle

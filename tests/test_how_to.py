@@ -186,7 +186,7 @@ def test_the_guide_to_recovery_works(here: Path) -> None:
         page.run("dwcp recover")
         page.serve("dwcp up --data ./recovered", ready="Available. Try")
         assert page.sh("dwcp get a --data recovered").split() == ["a", "1"]
-        page.own[" /backups"] = f" {here}"
+        page.sh("mkdir backups")
         page.run("dwcp down")
         assert "revision 2" in page.run("dwcp backup create --volumes")
 

@@ -14,7 +14,7 @@ DWCP = (sys.executable, "-P", "-m", "dwcp_cli")
 def main() -> None:
     """Run the command line, as `dwcp` or as `kubectl dwcp`."""
     if not __debug__:
-        sys.exit("dwcp does not run under `python -O`: its invariants are asserts")
+        sys.exit("DWCP does not run under `python -O`: its invariants are asserts")
     # Commands print the client's warnings themselves. Without a handler, they would appear twice.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
     gc.set_threshold(20_000)  # else a tenth of the start is spent on looking for garbage

@@ -65,17 +65,17 @@ class GatewayMetrics:
         self.tls = TlsMonitor(self.registry)
         self.liars = Gauge(
             "dwcp_gateway_liars",
-            "Replicas proven to have lied to the gateway.",
+            "Members proven to have lied to the gateway.",
             registry=self.registry,
         )
         self.connected = Gauge(
             "dwcp_gateway_replicas_connected",
-            "Replicas connected to the gateway.",
+            "Members connected to the gateway.",
             registry=self.registry,
         )
         self.refused = Gauge(
             "dwcp_gateway_replies_refused",
-            "Dropped messages from replicas, by reason.",
+            "Dropped messages from members, by reason.",
             ("reason",),
             registry=self.registry,
         )

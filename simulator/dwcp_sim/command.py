@@ -186,7 +186,7 @@ def _sentence(summary: dict[str, object]) -> str:
 @click.option("--operations", default=20, show_default=True, help="Client operations in a run.")
 @click.option("--write", type=click.Path(path_type=Path), help="Write the summary to this page.")
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
-@click.option("--short", is_flag=True, help="4 members, one crash or silent primary, no liars.")
+@click.option("--short", is_flag=True, help="4 members, one crash or silent leader, no liars.")
 @OUTPUT
 def campaign(
     seconds: float,

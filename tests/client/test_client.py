@@ -146,7 +146,7 @@ async def test_a_liar_changes_nothing_and_is_named(
     await until(lambda: client.liars, what="the liar is named")
     assert list(client.liars) == ["test-0"]
     assert "signed" in client.liars["test-0"]
-    assert "replica test-0 lied" in caplog.text
+    assert "member test-0 lied" in caplog.text
 
 
 async def test_a_primary_that_ignores_a_request_delays_it_by_one_retry(

@@ -107,7 +107,7 @@ async def test_a_liar_is_outvoted_and_named(tmp_path: Path) -> None:
             assert (kv.value, kv.version) == (b"4", 5)
             await until(lambda: client.liars, what="the liar is named")
             assert list(client.liars) == [processes.places[2].name]
-        warned = "warning: replica test-2 lied"
+        warned = "warning: member test-2 lied"
         for _ in range(100):
             code, out, problems = await dwcp(directory, "get", "a")
             assert (code, out) == (0, b"a\n4\n")

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from dwcp._session.operation_queue import REPLICA_WINDOW, Limits
 from dwcp.client import Client
 from dwcp.errors import DWCPError
 from dwcp.wire.operations import PutRequest
+from dwcp.wire.records import EpochRecord
 
 PREFIX: Final = b"dwcp-bench/"
 BUCKET: Final = 1.01
@@ -74,6 +76,10 @@ class Benchmark:
     latencies: Latencies = field(default_factory=Latencies)
     errors: Counter[str] = field(default_factory=Counter)
     sent: int = 0
+    envelopes: int = 0
+    """Those of the load, without the ones that prepared it."""
+    records: list[EpochRecord] = field(default_factory=list)
+    """The epochs in which operations were counted."""
 
     async def run(
         self, client: Client, phase: Phase = lambda _name, _total_s: nullcontext()
@@ -83,13 +89,14 @@ class Benchmark:
         if READ_SHARE[self.kind] > 0:
             with phase("writing the keys", None):
                 await self._fill(client)
-        began_s = time.perf_counter() + self.warmup_s
+        began_s, prepared = time.perf_counter() + self.warmup_s, driver_of(client).envelopes
         end_s = began_s + self.seconds
         with phase("measuring", self.warmup_s + self.seconds):
             async with asyncio.TaskGroup() as tasks:
                 for number in range(self.clients):
                     dice = random.Random(number)  # noqa: S311 no secret
                     tasks.create_task(self._run_client(client, dice, began_s, end_s))
+        self.envelopes = driver_of(client).envelopes - prepared
 
     async def _fill(self, client: Client) -> None:
         value = random.Random(0).randbytes(self.value_bytes)  # noqa: S311 no secret
@@ -122,6 +129,8 @@ class Benchmark:
                 done_s = time.perf_counter()
                 if began_s <= done_s < end_s:
                     self.latencies.add(done_s - sent_s)
+                    if not self.records or self.records[-1] is not client.record:
+                        self.records.append(client.record)
 
     def report(self) -> dict[str, object]:
         """The results. Latencies are in milliseconds, accurate to 1%."""
@@ -158,27 +167,25 @@ def measure(benchmark: Benchmark, data_dir: Path, phase: Phase, *, fold: bool) -
         collect_rarely()
         async with Client.from_directory(data_dir, limits=None if fold else unfolded) as client:
             await benchmark.run(client, phase)
-            per_envelope = benchmark.sent / max(driver_of(client).envelopes, 1)
-            return {
-                **benchmark.report(),
-                **_conditions(client, folded=fold),
-                "operations_per_envelope": round(per_envelope, 1),
-            }
+            return {**benchmark.report(), **_conditions(benchmark, client, folded=fold)}
 
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(run())
 
 
-def _conditions(client: Client, *, folded: bool) -> dict[str, object]:
-    """The conditions of the measurement."""
-    genesis = client.genesis
+def _conditions(benchmark: Benchmark, client: Client, *, folded: bool) -> dict[str, object]:
+    """The conditions of the measurement. The genesis would say how the cluster began, not now."""
+    driver, records = driver_of(client), benchmark.records or [client.record]
+    unlogged = sum(driver.reads.get(kind, 0) for kind in ("fast", "serializable"))
+    logged = benchmark.sent - unlogged
     return {
-        "replicas": len(genesis.members),
-        "protocol": genesis.protocol,
-        "trust": genesis.trust,
-        "fast_reads": genesis.parameters.fast_reads,
-        "equal_replies_needed": driver_of(client).needed,
+        "members": len(records[-1].members),
+        "protocol": ", then ".join(name for name, _ in groupby(r.protocol for r in records)),
+        "trust": records[-1].trust,
+        "spec_fast_reads": records[-1].parameters.fast_reads,
+        "equal_replies_needed": driver.needed,
         "folded": folded,
-        "reads": dict(driver_of(client).reads),
+        "reads": dict(driver.reads),
         "liars": sorted(client.liars),
+        "operations_per_envelope": round(logged / max(benchmark.envelopes, 1), 1),
     }

@@ -88,7 +88,7 @@ def anchor(data_dir: Path) -> None:
 @RESULT
 @exit_on_admin_errors()
 def verify_chain(data_dir: Path, file: Path | None) -> None:
-    """Verify the epoch records from genesis on, without trusting any replica.
+    """Verify the epoch records from genesis on, without trusting any member.
 
     Old epochs are listed only if they changed the members, the clients or the admin key.
     """

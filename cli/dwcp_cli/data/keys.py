@@ -173,7 +173,7 @@ def with_client(
                 return await run(client)
             finally:
                 for name, lie in client.liars.items():
-                    click.echo(f"warning: replica {name} lied: it {lie}", err=True)
+                    click.echo(f"warning: member {name} lied: it {lie}", err=True)
 
     try:
         if isinstance(source, Path):

@@ -37,7 +37,7 @@ def evidence(data_dir: Path, export: Path | None) -> None:
     if export is not None:
         with uninterrupted():
             export_proofs(chain, proofs, export)
-        click.echo(f"{len(proofs)} proofs written to {export}", err=True)
+        click.echo(f"Proofs written to {export}: {len(proofs)}", err=True)
     _show(proofs)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -12,9 +12,11 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import PeerView, StatusView
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, exit_on_admin_errors, fail
 from dwcp_cli.common.options import data_option
-from dwcp_cli.common.output import RESULT, show, table, warn
+from dwcp_cli.common.output import RESULT, cell_text, show, table, warn
 from dwcp_cli.common.subcommands import WithSubcommands
 from dwcp_cli.diagnostics.predict import predict
+
+PROTOCOLS: Final = {"pbft": "PBFT", "raft": "Raft"}
 
 
 @click.group(cls=WithSubcommands, commands=[predict])
@@ -23,7 +25,7 @@ from dwcp_cli.diagnostics.predict import predict
 def links(data_dir: Path) -> None:
     """Show the measured links, the mode, and the predicted commit time for each leader.
 
-    Round trips are in milliseconds, from the row's member to the column's. "-" means unknown.
+    Each link shows its round trip, and its bandwidth if that is known. "-" means not measured yet.
     """
     from dwcp_operator.admin.directory import load_genesis
     from dwcp_operator.admin.epochs import newest_chain
@@ -36,9 +38,10 @@ def links(data_dir: Path) -> None:
         fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
     tree = links_tree(chain.current, reports)
     lines = (
+        "Round trips, from the row's member to the column's:",
         _matrix(chain.current, reports),
         "",
-        *_mode(reports),
+        *describe_modes(reports),
         "",
         _predictions(tree["predictions"]),
     )
@@ -48,32 +51,43 @@ def links(data_dir: Path) -> None:
 def _matrix(record: EpochRecord, reports: dict[str, StatusView]) -> str:
     names = [member.name for member in record.members]
     peers = {(name, peer.name): peer for name, status in reports.items() for peer in status.peers}
-    rows = [[name, *(_cell(peers.get((name, other))) for other in names)] for name in names]
+    rows = [
+        [name, *("" if name == other else _cell(peers.get((name, other))) for other in names)]
+        for name in names
+    ]
     return table(None, [["", *names], *rows], right_from=1)
 
 
 def _cell(peer: PeerView | None) -> str:
     if peer is None or peer.rtt_us is None:
         return "-"
-    rate = "" if peer.rate_bps is None else f" {peer.rate_bps / 1e9:.1f}G"
-    return f"{peer.rtt_us / 1000:.2f}{rate}"
+    rate = "" if peer.rate_bps is None else f", {peer.rate_bps / 1e6:,.0f} Mbit/s"
+    return f"{peer.rtt_us / 1000:.2f} ms{rate}"
 
 
-def _mode(reports: dict[str, StatusView]) -> list[str]:
-    lines = []
+def describe_modes(reports: dict[str, StatusView]) -> list[str]:
+    """Say which mode runs, and why. If members differ, each sentence names those who say it."""
+    names: dict[str, list[str]] = {}
     for name, status in sorted(reports.items()):
-        modes = status.modes
-        if modes is None:
-            continue
-        extra = "" if modes.forced is None else f", held at {modes.forced}"
-        extra += "" if modes.asked is None else f", the network asks for {modes.asked}"
-        rtt_us = modes.network.rtt_us
-        median = "unknown" if rtt_us is None else f"{rtt_us / 1000:.2f} ms"
-        lines.append(
-            f"{name}: {status.mode} runs, {modes.decided} decided{extra}; "
-            f"median round trip {median}"
-        )
-    return lines
+        names.setdefault(_describe_mode(status), []).append(name)
+    if len(names) == 1:
+        return [cell_text(text) for text in names]
+    return [f"According to {', '.join(who)}: {cell_text(text)}" for text, who in names.items()]
+
+
+def _describe_mode(status: StatusView) -> str:
+    text = f"The cluster runs in {status.mode} mode, with {PROTOCOLS[status.protocol]}."
+    if (modes := status.modes) is None:
+        return text
+    if (rtt_us := modes.network.rtt_us) is not None:
+        text += f" The median round trip to a quorum is {rtt_us / 1000:.2f} ms."
+    if modes.forced is not None:
+        return f"{text} The manifest or an administrator has chosen {modes.forced} mode."
+    if modes.decided != status.mode:
+        return f"{text} The members have decided to switch to {modes.decided} mode."
+    if modes.asked is not None:
+        return f"{text} If that lasts, the cluster switches to {modes.asked} mode."
+    return text
 
 
 def _predictions(predictions: list[dict[str, Any]]) -> str:
@@ -81,11 +95,12 @@ def _predictions(predictions: list[dict[str, Any]]) -> str:
         return "No prediction: some link is not measured yet."
     rows = [
         (
-            one["protocol"],
+            PROTOCOLS[one["protocol"]],
             one["leader"],
-            f"{one['predicted_ms']:.2f}",
-            "" if one["measured_ms"] is None else f"{one['measured_ms']:.2f}",
+            f"{one['predicted_ms']:.2f} ms",
+            "" if one["measured_ms"] is None else f"{one['measured_ms']:.2f} ms",
         )
         for one in predictions
     ]
-    return table(("protocol", "leader", "predicted ms", "measured ms"), rows, right_from=2)
+    times = table(("protocol", "leader", "predicted", "measured"), rows, right_from=2)
+    return f"Time to commit a write, for each protocol and leader:\n{times}"

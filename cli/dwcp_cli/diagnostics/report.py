@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from dwcp_cli import DWCP
-from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import RESULT, show
@@ -32,10 +32,11 @@ def report(data_dir: Path, target: Path | None) -> None:
 
     Secrets are removed. The archive lists its contents in README.txt.
     """
+    from dwcp._client.directory import no_cluster
     from dwcp_operator.diagnostics.report import local_files, output_of
 
     if not (data_dir / "cluster.json").exists():
-        raise click.UsageError(f"{data_dir} holds no cluster: name its directory with --data")
+        fail(EXIT_NO_CLUSTER, no_cluster(data_dir))
     with progress("collecting"):
         files = {
             "status.json": output_of(*DWCP, "status", "-o", "json", "--data", str(data_dir)),

@@ -18,7 +18,9 @@ from textual.css.query import NoMatches
 from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
+from dwcp._client.directory import no_cluster
 from dwcp_cli import DWCP
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, fail
 from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import cell_text
 from dwcp_operator.diagnostics.speed import Speed, ask_speed
@@ -45,9 +47,7 @@ def top(data_dir: Path) -> None:
     On Kubernetes, use `kubectl dwcp top`.
     """
     if not (data_dir / "status.json").exists():
-        raise click.UsageError(
-            f"{data_dir} holds no cluster: start one with `dwcp up`, or name its directory"
-        )
+        fail(EXIT_NO_CLUSTER, no_cluster(data_dir))
     require_terminal("dwcp status --watch")
     Top(LocalSource(data_dir)).run()
 

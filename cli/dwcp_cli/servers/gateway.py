@@ -105,7 +105,7 @@ def gateway(
 ) -> None:
     """Serve etcd's v3 API, gRPC and JSON on one port.
 
-    Every answer is checked: enough replicas have signed it.
+    Every answer is checked: enough members have signed it.
     """
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
     from dwcp_gateway.process import Options

@@ -43,6 +43,9 @@ def bench(
     """Load the cluster with KIND and print operations per second and latencies.
 
     Writes keys that begin with "dwcp-bench/". Exit code 1 when there were errors.
+
+    `reads` counts the reads that skipped the log (fast, serializable), and why others did not.
+    It includes the warm-up, and so does `operations_per_envelope`.
     """
     benchmark = Benchmark(kind, clients, value_bytes, seconds, warmup_s, keys, serializable)
     try:
@@ -51,6 +54,13 @@ def bench(
         fail(EXIT_NO_CLUSTER, error)
     except errors.DWCPError as error:
         fail(EXIT_NO_ANSWER, f"the cluster did not answer before the load began: {error}")
-    show(results, table(None, results.items()))
+    show(results, table(None, ((name, _plain(value)) for name, value in results.items())))
     if benchmark.errors:
         raise SystemExit(EXIT_ERRORS)
+
+
+def _plain(value: object) -> object:
+    """Counts and lists without Python's brackets."""
+    if isinstance(value, dict):
+        value = [f"{count} {kind}" for kind, count in value.items()]
+    return ", ".join(value) or None if isinstance(value, list) else value

@@ -495,7 +495,7 @@ class Driver:
             name not in self._reported_liars
         ):  # one line per member, so that a liar cannot flood the log
             self._reported_liars.add(name)
-            _log.warning("replica %s lied: it %s", name, description)
+            _log.warning("member %s lied: it %s", name, description)
 
     def _send_pull(self, member: int, pull: Pull) -> None:
         self._connections[member].send(msgspec.msgpack.encode(pull))

@@ -42,7 +42,7 @@ class ProtocolFault(Exception):  # noqa: N818 - a fault of the replica, not our 
     """The replica violated the protocol; `reason` is a reason code."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the replica did not speak the protocol ({reason})")
+        super().__init__(f"the member did not speak the protocol ({reason})")
         self.reason = reason
 
 
@@ -196,7 +196,7 @@ class WebSocket(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """The replica is gone, or this side has closed."""
         self._transport = None
-        self._end(exc or Disconnected("the replica closed the connection"))
+        self._end(exc or Disconnected("the member closed the connection"))
         self._lost.set()
 
     def data_received(self, data: bytes) -> None:
@@ -228,7 +228,7 @@ class WebSocket(asyncio.Protocol):
         elif frame.opcode is Opcode.CLOSE:
             closed = self._core.close_rcvd
             assert closed is not None, "the core has read it"
-            message = f"the replica closed the connection (code {closed.code})"
+            message = f"the member closed the connection (code {closed.code})"
             raise Disconnected(message, closed.reason)
         elif frame.opcode is Opcode.TEXT:
             raise ProtocolFault("text-frame")

@@ -378,7 +378,7 @@ class Collector:
         members = len(self._checker.current)
         if len(self._rejected) >= members - self._checker.f:
             reasons = sorted({r.reason for r in self._rejected.values()})
-            return Rejection(MIXED, f"the replicas rejected it for different reasons: {reasons}")
+            return Rejection(MIXED, f"the members rejected it for different reasons: {reasons}")
         return None
 
     @property

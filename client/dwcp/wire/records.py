@@ -136,7 +136,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
 
     - `start_index`, `start_hash` and `start_term` name the entry after which the epoch's log
       begins. In genesis they are 0, the result of `start_hash`, and 0.
-    - `leader` leads view 1 (in Raft: term 1).
+    - `leader` leads term 1.
     - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
       cluster was created from a backup.
     - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.

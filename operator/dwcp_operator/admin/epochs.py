@@ -163,7 +163,7 @@ async def fetch_chain(
                 if _is_quorum(chain.current, answered):
                     break
         if not answered:
-            raise NoAnswerError("no member answers: is the cluster up?")
+            raise NoAnswerError("no member answers: check `dwcp status`")
     return chain
 
 

@@ -90,10 +90,11 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
         "reason": "NotSupervised",
         "message": f"no supervisor runs: start it with `dwcp up {layout.flag}`",
     }
+    updates = {"Progressing": idle, "Ready": idle}
+    if status.replicas == 0:  # the advice for lost members would alarm after `dwcp down`
+        updates["Available"] = {"message": f"no member runs: run `dwcp up {layout.flag}`"}
     shown = (c for c in status.conditions if c.type != "Stalled")
-    conditions = tuple(
-        c.model_copy(update=idle) if c.type in ("Progressing", "Ready") else c for c in shown
-    )
+    conditions = tuple(c.model_copy(update=updates.get(c.type, {})) for c in shown)
     return status.model_copy(update={"conditions": conditions})
 
 

@@ -108,7 +108,7 @@ class LocalGateway:
         self._attempts += 1
         self._stopped_at = time.monotonic()
         self._emit(f"the gateway stopped (exit code {code}) and is started again")
-        for line in last_lines(self._layout.log(NAME), 3):
+        for line in last_lines(self._layout.log(NAME), 3) if code != 0 else ():
             self._emit(f"gateway said: {line[:400]}")
 
 

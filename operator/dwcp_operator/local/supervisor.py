@@ -82,7 +82,8 @@ class Supervisor:
                 await self._reconcile(http)
         finally:
             if self._leave_on_fault and not self._stop.is_set():
-                self._emit("the supervisor failed; members keep running: `dwcp up` takes them over")
+                again = f"`dwcp up {self._layout.flag}` takes them over"
+                self._emit(f"the supervisor failed; members keep running: {again}")
             else:
                 await self._stop_members()
             self._layout.supervisor_file.unlink(missing_ok=True)

@@ -323,7 +323,7 @@ class MemberStatus(Model):
     endpoint: str
     """Base URL of the member's client API."""
     ready: bool
-    """Whether the member votes."""
+    """Whether the member votes in the current term, and is not proven to have lied."""
     healthy: bool | None = None
     """Whether the member reports that it has committed recently, or is idle and able to commit."""
     illness: Annotated[str, Field(max_length=300)] | None = None
@@ -458,7 +458,7 @@ class ClusterStatus(Model):
     ready_replicas: int = 0
     """Number of ready members."""
     replicas: int = 0
-    """Number of members."""
+    """Number of members that are running."""
     selector: str = ""
     """Label selector of the members, for the scale subresource."""
     cluster_id: str | None = None

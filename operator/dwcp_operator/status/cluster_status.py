@@ -159,7 +159,7 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         role="leader" if seen.agreed.primary == member.name else "follower",
         mode=_mode(report.mode),
         endpoint=member.endpoint,
-        ready=member.ready,
+        ready=member.name in seen.good,
         healthy=report.illness is None,
         illness=report.illness,
         clock_skew_seconds=_skew_s(report.clock_skew_ms),

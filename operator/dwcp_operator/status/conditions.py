@@ -59,6 +59,7 @@ class Reason(StrEnum):
     MEMBER_STOPPED = "MemberStopped"
     MEMBER_MUTE = "MemberMute"
     MEMBERS_NOT_READY = "MembersNotReady"
+    MEMBERS_REJOINING = "MembersRejoining"
     NO_EVIDENCE = "NoEvidence"
     NO_LIES_TOLERATED = "NoLiesTolerated"
     EVIDENCE = "EvidenceAgreed"
@@ -93,6 +94,8 @@ class Reason(StrEnum):
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
 """The reasons with which Degraded is False although members are missing."""
+REJOIN_MS_MAX: Final = 10_000
+"""How long a running member may need to follow the others into a new term or epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,7 +353,10 @@ def _degraded(seen: Situation) -> Verdict:
     if missing:
         return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
     if absent := [name for name in seen.desired.members if name not in seen.good]:
-        return "False", Reason.ALL_READY, f"running, but not voting now: {', '.join(absent)}"
+        message = f"running, but not voting now: {', '.join(absent)}"
+        if any(seen.observed.member(name).failing_for_ms >= REJOIN_MS_MAX for name in absent):
+            return "True", Reason.MEMBERS_NOT_READY, message
+        return "False", Reason.MEMBERS_REJOINING, message
     return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
 
 

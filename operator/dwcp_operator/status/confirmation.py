@@ -1,6 +1,6 @@
 """Report a lost quorum only after three observations in a row agree.
 
-Members answer one after the other. While the primary hands over, some are already in the new view
+Members answer one after the other. While the leader hands over, some are already in the new term
 and others are not, so that a single observation may miss a quorum that exists.
 """
 
@@ -34,7 +34,8 @@ class QuorumLossFilter:
 
 
 def _is_changing(before: ClusterStatus, after: ClusterStatus) -> bool:
-    """True if enough members are ready to vote, or if a sound cluster is being changed."""
+    """True if enough members answer for a quorum, or if a sound cluster is being changed."""
     shown = {(c.type, c.status) for c in before.conditions}
-    could_vote = bool(after.members) and after.ready_replicas >= quorum(len(after.members))
+    answering = sum(member.role in ("leader", "follower") for member in after.members)
+    could_vote = bool(after.members) and answering >= quorum(len(after.members))
     return could_vote or {("Progressing", "True"), ("Degraded", "False")} <= shown

@@ -19,7 +19,7 @@ HOLD_S: Final = 10.0
 
 _PASSING: Final[Mapping[ConditionType, tuple[str, ...]]] = {
     "Available": (Reason.REQUESTS_SUCCEED, Reason.CHECKING),
-    "Degraded": (Reason.ALL_READY, Reason.MEMBERS_NOT_READY),
+    "Degraded": (Reason.ALL_READY, Reason.MEMBERS_NOT_READY, Reason.MEMBERS_REJOINING),
     "Progressing": (Reason.SETTLED, Reason.SWITCHING_MODE, WaitReason.START, WaitReason.READY),
 }
 """Reasons that a healthy cluster has now and then, such as when its leader or its epoch changes."""
@@ -84,6 +84,8 @@ def _ready(shown: Mapping[ConditionType, Condition]) -> _Verdict:
     if progressing.reason == Reason.PAUSED:  # nobody checks that the spec is applied
         return "False", progressing.reason, progressing.message
     cause = _problem(shown) or (progressing if progressing.status == "True" else None)
+    if cause is None and shown["Degraded"].reason == Reason.MEMBERS_REJOINING:
+        cause = shown["Degraded"]
     if cause is not None:
         return "False", cause.reason, cause.message
     if progressing.reason == Reason.HIBERNATED:  # like a Deployment that is scaled to 0

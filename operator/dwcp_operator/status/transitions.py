@@ -41,7 +41,8 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
         yield Transition(EventReason.EPOCH_REFRESHED, note)
     led = None if before is None else (before.term, before.leader)
     if after.term is not None and led != (after.term, after.leader):
-        yield Transition(EventReason.LEADER_CHANGED, f"{after.leader} leads in term {after.term}")
+        note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
+        yield Transition(EventReason.LEADER_CHANGED, note)
     yield from _modes(before, after)
     yield from _upgrade(before, after)
     old = {c.type: c for c in before.conditions} if before is not None else {}

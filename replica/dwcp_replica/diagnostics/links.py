@@ -96,7 +96,10 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
             "measured_ms": measured_ms if (protocol, names[one.leader]) == current else None,
         }
         for protocol in protocols
-        for one in ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol])
+        for one in sorted(
+            ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol]),
+            key=lambda one: one.leader_ms,
+        )
     ]
 
 

@@ -281,7 +281,7 @@ class ModeTable:
         if request.mode is not None:
             return Failure(
                 Code.FAILED_PRECONDITION,
-                "a mode is held by the admin's order: use dwcp admin force-mode",
+                "a mode is held by the admin's order: use `dwcp admin force-mode`",
             )
         before = self.state
         try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from dwcp.wire.status import ModesView, NetworkView, StatusView
+from dwcp_cli.diagnostics.links import describe_modes
 from support.cli.local import Local
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -15,9 +17,25 @@ def test_every_member_has_a_row_a_column_and_two_predictions(shared: Local) -> N
     def is_predicted() -> bool:
         nonlocal printed
         printed = shared.here("links")
-        return "PREDICTED MS" in printed
+        return "PREDICTED" in printed
 
     shared.wait("all links are measured", is_predicted)
-    matrix, _modes, predictions = (part.splitlines() for part in printed.split("\n\n"))
-    assert matrix[0].split() == [row.split()[0] for row in matrix[1:]] == shared.names()
-    assert sorted(row.split()[1] for row in predictions[1:]) == sorted(shared.names() * 2)
+    matrix, modes, predictions = (part.splitlines() for part in printed.split("\n\n"))
+    assert matrix[1].split() == [row.split()[0] for row in matrix[2:]] == shared.names()
+    assert sorted(row.split()[1] for row in predictions[2:]) == sorted(shared.names() * 2)
+    assert all(" ms" in row for row in (*matrix[2:], *predictions[2:]))
+    assert "The cluster runs in Internet mode, with PBFT." in modes[0]
+
+
+def test_members_that_differ_about_the_mode_are_named() -> None:
+    waits = ModesView(asked="Datacenter", network=NetworkView(rtt_us=1060))
+    reports = {name: StatusView(name=name, modes=waits) for name in "ab"}
+    sentence = (
+        "The cluster runs in Internet mode, with PBFT. The median round trip to a quorum is "
+        "1.06 ms. If that lasts, the cluster switches to Datacenter mode."
+    )
+    assert describe_modes(reports) == [sentence]
+    reports["c"] = StatusView(name="c", modes=ModesView(decided="Hybrid"))
+    first, second = describe_modes(reports)
+    assert first == f"According to a, b: {sentence}"
+    assert second.endswith("have decided to switch to Hybrid mode.")

@@ -78,7 +78,7 @@ def test_logs_are_merged_by_time_and_tracebacks_stay_with_their_line() -> None:
 
 def test_without_a_cluster_the_error_says_what_to_do(tmp_path: Path) -> None:
     done = CliRunner().invoke(report, ["--data", str(tmp_path)])
-    assert done.exit_code == 2
+    assert done.exit_code == 3
     assert "--data" in done.output
 
 

@@ -99,5 +99,5 @@ async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes
 
 def test_without_a_cluster_the_error_says_what_to_do(tmp_path: Path) -> None:
     done = CliRunner().invoke(top, ["--data", str(tmp_path)])
-    assert done.exit_code == 2
+    assert done.exit_code == 3
     assert "dwcp up" in done.output

@@ -17,4 +17,4 @@ def test_a_short_run_reports_operations_and_latencies(shared: Local) -> None:
     assert results["errors"] == 0
     assert results["operations"] > 0
     assert results["p50_ms"] <= results["p99_ms"]
-    assert (results["replicas"], results["equal_replies_needed"]) == (4, 2)
+    assert (results["members"], results["equal_replies_needed"]) == (4, 2)

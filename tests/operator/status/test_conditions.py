@@ -107,6 +107,11 @@ def test_a_member_in_another_view_is_not_called_ready_or_healthy() -> None:
     assert messages["Available"].startswith("3 of 4 members vote")
     assert messages["Degraded"] == "running, but not voting now: demo-1"
     assert summary(seen) == "3 of 4 members vote"
+    status = cluster_status(seen, generation=3, cluster_id=None, before=None, now=NOW)
+    assert (status.ready, status.members[1].ready) == ("3/4", False)
+    assert verdicts(seen.observed)["Degraded"] == ("False", "MembersRejoining")
+    late = tuple(replace(m, failing_for_ms=10_000) for m in seen.observed.members)
+    assert verdicts(replace(seen.observed, members=late))["Degraded"] == ("True", "MembersNotReady")
 
 
 def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> None:

@@ -70,7 +70,8 @@ class Story:
         members = tuple(replace(m, name=name) for name, m in zip(NAMES, states, strict=True))
         genesis = GENESIS if begun else None
         observed = Observed(keys=True, genesis=genesis, members=members, request=RequestResult())
-        steps = (step,) if step else (WaitFor(WaitReason.START, NAMES),) * bool(unusual)
+        waits = not all(member.ready for member in unusual)
+        steps = (step,) if step else (WaitFor(WaitReason.START, NAMES),) * waits
         seen = situation(self.desired, observed, steps)
         for passed_s in (0, for_s):
             self._now_s += passed_s
@@ -111,6 +112,15 @@ def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
         assert story.see(*[STOPPED] * 4, for_s=999) == "Current"
         story.desired = replace(story.desired, hibernate=False)
     assert story.warnings == []
+
+
+def test_a_member_that_stays_in_another_term_ends_readiness() -> None:
+    story, astray = running(), replace(VOTES, report=healthy_report(seen_at=NOW, view=9))
+    assert (story.see(astray), story.warnings) == ("Current", [])
+    assert story.see(astray, for_s=10) == "InProgress"
+    assert story.ready() == "MembersRejoining: running, but not voting now: demo-0"
+    assert "MemberNotReady" in story.warnings
+    assert story.see() == "Current"
 
 
 def test_a_start_that_takes_too_long_warns_and_stalls() -> None:

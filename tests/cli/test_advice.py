@@ -1,0 +1,347 @@
+"""Commands that messages suggest work when the user types them.
+
+The tests provoke a message, and run the command that it suggests. A search of the shipped code
+finds all suggestions: each must parse, and be followed by a test or be listed with a reason.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner, Result
+
+from dwcp_cli import DWCP
+from dwcp_cli.examples import EXAMPLES
+from dwcp_cli.group import dwcp
+from dwcp_cli.plugin.group import plugin
+from support.cli.local import Local, local_cluster
+from support.messages import ROOT, Message, messages
+from support.replica.ports import free_port
+
+FOLLOWED = {
+    "running": {
+        "cli/cluster/clients.py: admin client export",
+        "cli/data/doc.py: doc edit",
+        "operator/backups/recovery.py: backup create",
+        "operator/local/layout.py: status",
+        "operator/local/manifest_edits.py: admin client list",
+    },
+    "first": {
+        "cli/cluster/lifecycle.py: get",
+        "cli/cluster/lifecycle.py: put",
+        "cli/cluster/lifecycle.py: up",
+        "client/_client/directory.py: up",
+        "client/_client/driver.py: status",
+        "operator/admin/epochs.py: status",
+        "operator/backups/recovery.py: down",
+        "operator/local/control.py: up",
+        "operator/local/gateway.py: up",
+        "operator/local/layout.py: down",
+        "operator/local/manifest_edits.py: up",
+    },
+}
+"""The suggestions that each test follows, as "FILE: COMMAND"."""
+
+MENTION = "names a command, and doesn't ask the user to type it as it is"
+SAME = "hard to provoke; a test follows the same command from another message"
+KUBERNETES = "tests/kube/access/test_plugin.py"
+GUIDES = "tests/test_how_to.py"
+NOT_FOLLOWED = {
+    MENTION: {
+        "cli/common/advice.py: status",
+        "cli/diagnostics/top.py: top",
+        "client/wire/records.py: migrate",
+        "gateway/auth/passwords.py: gateway user",
+        "operator/backups/encryption.py: backup keygen",
+        "operator/diagnostics/report.py: report",
+        "operator/local/restore.py: backup export",
+        "operator/resource/reference.py: up",
+        "replica/api/backup.py: backup",
+        "replica/api/problems.py: del",
+        "replica/api/problems.py: gateway",
+        "replica/api/problems.py: get",
+        "replica/api/problems.py: put",
+        "replica/diagnostics/evidence.py: evidence",
+        "replica/store/backup/state.py: backup export",
+        "replica/store/modes.py: admin force-mode",
+    },
+    SAME: {
+        "cli/common/interrupt.py: status",
+        "cli/data/keys.py: status",
+        "cli/diagnostics/links.py: status",
+        "console/src/conditions.ts: status",
+        "console/src/index.html: status",
+        "gateway/auth/account_store.py: status",
+        "operator/local/changes.py: status",
+        "operator/local/control.py: status",
+        "operator/local/supervisor.py: up",
+        "operator/local/upgrade.py: up",
+    },
+    KUBERNETES: {
+        "cli/plugin/changes.py: kubectl status",
+        "cli/plugin/cluster.py: kubectl hibernate",
+        "cli/plugin/cluster.py: kubectl status",
+        "cli/plugin/top.py: kubectl status",
+    },
+    GUIDES: {
+        "cli/cluster/recover.py: up",
+        "cli/servers/migrate.py: migrate status",
+        "console/src/conditions.ts: recover",
+        "gateway/migrate/authentication.py: gateway",
+        "gateway/migrate/authentication.py: migrate finish",
+        "gateway/migrate/proxy.py: migrate cut-over",
+    },
+    "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
+    "tests/cli/cluster/test_switching.py": {"operator/cluster/actions.py: admin force-mode"},
+    "tests/cli/data/test_doc.py": {"replica/api/documents.py: doc token"},
+    "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
+    "tests/cli/trials/test_demo.py": {"cli/trials/demo.py: demo"},
+    "tests/cli/trials/test_torture.py": {"cli/trials/torture.py: torture"},
+    "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
+    "tests/simulator/test_command.py": {"cli/group.py: sim"},
+    "tests/test_upgrade.py": {"operator/local/control.py: restart"},
+}
+"""The other suggestions, by the reason or by the test that runs the command."""
+
+SUGGESTION = re.compile(r"(?:^|[`\"]|: |; )((?:kubectl )?dwcp [a-z][^`\";\n]*)")
+
+
+# --- the search ------------------------------------------------------------------------------
+
+
+def suggestions() -> Iterator[tuple[Message, str]]:
+    pages = (ROOT / "console" / "src").glob("*.*")
+    texts = [Message(f"console/src/{path.name}", path.read_text()) for path in pages]
+    for message in (*messages(("dwcp ",)), *texts):
+        for line in SUGGESTION.findall(message.text):
+            is_short = message.file.startswith("cli/plugin/") and message.text == line
+            yield message, "kubectl " + line.removeprefix("kubectl ") if is_short else line
+
+
+def parse(line: str, *, is_complete: bool = True) -> str:
+    """Check a command's words, options and number of arguments, and return its name."""
+    line = re.sub(r" ?\{[^}]*(flag|data|options)[^}]*\}", " --data x", line)
+    words = shlex.split(re.sub(r"\$?\{[^}]*\}", "x", line).replace("--data --data", "--data"))
+    names = [words.pop(0)] if words[0] == "kubectl" else []
+    command: click.Command = plugin if names else dwcp
+    del words[0]
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        below = command.get_command(click.Context(command), words[0])
+        assert below is not None, f"no such command: {line}"
+        command = below
+        names.append(words.pop(0))
+    if is_complete and "--help" not in words:
+        values, extra, _ = command.make_parser(click.Context(command)).parse_args(words)
+        given = {name for name, value in values.items() if isinstance(value, str | tuple) and value}
+        assert not extra, f"too many arguments: {line}"
+        assert {p.name for p in command.params if p.required} <= given, f"incomplete: {line}"
+    else:
+        options = {"--help", *(name for option in command.params for name in option.opts)}
+        assert {word for word in words if word.startswith("-")} <= options, line
+    return " ".join(names)
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize(
+    "line", ["dwcp stauts", "dwcp doc get", "dwcp down now", "dwcp up --port 1"]
+)
+def test_a_wrong_suggestion_is_noticed(line: str) -> None:
+    with pytest.raises((AssertionError, click.UsageError)):
+        parse(line)
+
+
+@pytest.mark.lint
+def test_every_suggestion_parses_and_is_accounted_for() -> None:
+    names = set()
+    for message, line in suggestions():
+        name = f"{message.file}: {parse(line, is_complete=False)}"
+        if not message.is_help:
+            names.add(name)
+            parse(line, is_complete=name not in NOT_FOLLOWED[MENTION])
+    known = set().union(*NOT_FOLLOWED.values(), *FOLLOWED.values())
+    assert not names - known, "follow these in a test, or add them to NOT_FOLLOWED"
+    assert not known - names, "no message suggests these any more"
+    for reason in NOT_FOLLOWED:
+        assert not reason.startswith("tests/") or (ROOT / reason).exists()
+
+
+# --- following the advice --------------------------------------------------------------------
+
+
+def run(*words: str | Path) -> Result:
+    return CliRunner().invoke(dwcp, list(map(str, words)), catch_exceptions=False)
+
+
+class User:
+    """Types commands, and those that their output suggests."""
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        self.followed: set[str] = set()
+
+    def types(self, line: str, code: int) -> str:
+        done = run(*shlex.split(line), "--data", self._data)
+        assert done.exit_code == code, done.output
+        return done.output
+
+    def follows(self, output: str, name: str, *more: str, code: int = 0) -> str:
+        """Run the suggestion in `output` that begins with this command's name."""
+        lines = [
+            line
+            for line in SUGGESTION.findall(output)
+            if line.startswith(f"dwcp {name}") and "[OPTIONS]" not in line
+        ]
+        assert lines, f"no `dwcp {name}` in {output}"
+        words = [*shlex.split(lines[0])[1:], *more]
+        self.followed.add(name)
+        if "--detach" in words:  # the supervisor must not be a child of the tests
+            return subprocess.check_output([*DWCP, *words], text=True)
+        done = run(*words)
+        assert done.exit_code == code, f"{lines[0]}\n{done.output}"
+        return done.output
+
+    def has_followed(self, test: str) -> bool:
+        return self.followed == {name.partition(": ")[2] for name in FOLLOWED[test]}
+
+
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_advice_about_a_running_cluster_works(shared: Local) -> None:
+    user = User(shared.root)
+    assert "leader" in user.follows(user.types("up", 1), "status", "-o", "json")
+    assert "Usage" in user.follows(user.types("doc edit notes", 2), "doc edit")
+    user.follows(user.types("admin client add advised", 0), "admin client export")
+    assert run("put", "advised", "1", "--data", "advised-client").exit_code == 0
+    assert "a client's files" in run("restart", "--data", "advised-client").output
+    assert "advised" in user.follows(user.types("admin client add advised", 1), "admin client list")
+    user.types("admin client revoke advised", 0)
+    shared.settle()
+
+    user.follows(user.types("recover --to new", 4), "backup create")
+    (mkdir,) = re.findall("`(mkdir .*)`", user.types("backup create --to 'my backups'", 1))
+    subprocess.run(shlex.split(mkdir), check=True)
+    assert Path("my backups").is_dir()
+    assert user.has_followed("running")
+
+    Path("file").touch()
+    for line in ("evidence --export file/a", "admin client export default file/a"):
+        assert "is a file, not a directory" in user.types(line, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
+    user, port = User(Path("my cluster")), free_port()
+    with (
+        local_cluster(tmp_path / "my cluster") as cluster,
+        socket.create_server(("127.0.0.1", port)),
+    ):
+        missing = user.types("get colour", 3)
+        started = user.follows(missing, "up", "--detach", "--timeout=200", f"--gateway={port}")
+        user.follows(started, "put")
+        assert "blue" in user.follows(started, "get")
+        moved = user.follows(started, "up")
+        assert int(re.findall(r"etcdctl --endpoints 127.0.0.1:(\d+)", moved)[0]) != port
+        assert "is in use" in user.types(f"up --gateway {port}", 1)
+        assert "is off" in user.types("up --gateway off", 0)
+
+        user.types("admin force-mode datacenter", 0)
+        measured = run(
+            "bench", "write", "--seconds=0.2", "--warmup=0", "-ojson", "--data=my cluster"
+        )
+        assert json.loads(measured.stdout)["protocol"] == "raft", "the genesis says pbft"
+
+        cluster.settle()
+        already, has_quorum = user.types("up", 1), user.types("recover --to new", 4)
+        stopped = user.follows(has_quorum, "down")
+        assert "nothing runs" in user.follows(already, "down")
+        user.follows(user.types("links", 4), "status", code=1)
+        status = user.follows(user.types("get colour --timeout 0.1", 4), "status", code=1)
+        refused = user.types("scale --replicas 7", 1)
+        assert "Available" in user.follows(status, "up", "--detach", "--timeout=200")
+        for output in (stopped, refused):  # the same cluster, which runs now
+            assert f"{cluster.root} is already running" in user.follows(output, "up", code=1)
+    assert user.has_followed("first")
+
+
+# --- missing clusters and files --------------------------------------------------------------
+
+CREATE_A_CLUSTER = ("up", "torture", "backup restore")
+
+
+def examples_with_data() -> Iterator[list[str]]:
+    """An example for each command that has --data, without that option."""
+    for name, lines in EXAMPLES.items():
+        line = re.sub(r"--data \S+| ?[<>].*", "", lines[0])
+        words = [*name.split(), *shlex.split(line, comments=True)]
+        with suppress(AssertionError, click.UsageError):
+            if name not in CREATE_A_CLUSTER and parse(f"dwcp {name} {line} --data x") == name:
+                yield words
+
+
+@pytest.mark.slow
+def test_every_command_says_the_same_without_a_cluster() -> None:
+    Path("backups").mkdir()
+    for name in ("anchor.json", "proofs.json"):
+        Path(name).touch()
+    message = (
+        "Error: no cluster in gone: create one with `dwcp up --create --data gone`, or name the "
+        "right directory\n"
+    )
+    results = {shlex.join(w): run(*w, "--data", "gone") for w in (["up"], *examples_with_data())}
+    assert len(results) > 30
+    wrong = {k: r.output for k, r in results.items() if (r.exit_code, r.stderr) != (3, message)}
+    assert not wrong
+    assert not Path("gone").exists()
+
+
+@pytest.mark.parametrize("data", [(), ("--data", ".dwcp")])
+def test_the_default_directory_needs_no_option_to_be_created(data: tuple[str, ...]) -> None:
+    assert "create one with `dwcp up`" in run("get", "a").output
+    assert "create a cluster with 4 members" in run("up", *data, "--dry-run").output
+    Path(".dwcp").mkdir()
+    assert "create a cluster with 4 members" in run("up", *data, "--dry-run").output
+
+
+def test_a_directory_with_other_files_is_not_offered_for_a_new_cluster() -> None:
+    Path("holiday.jpg").touch()
+    assert "dwcp up" not in run("get", "a", "--data", ".").output
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "up --create --data /sys/dwcp",  # not even root may write there
+        "up --create --data file/a",
+        "backup keygen missing/key",
+        "backup keygen file",
+        "backup list missing",
+        "backup list file",
+        "backup create --key-file missing",
+        f"backup verify missing --genesis {'5d' * 32}",
+        f"backup export missing --to new --genesis {'5d' * 32}",
+        "evidence verify file --genesis missing",
+        "torture --data file/a",
+    ],
+)
+def test_an_unusable_file_gives_a_sentence(line: str) -> None:
+    Path("file").touch()
+    done = run(*line.split())
+    assert done.exit_code != 0
+    assert done.stderr.splitlines()[-1].startswith("Error: ")
+    assert "Errno" not in done.output
