@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
 
-from dwcp.wire.operations import MAX_TXN_DEPTH
+from dwcp.wire.operations import MAX_TXN_DEPTH, HistoryRequest, ListRequest, RangeRequest
 
 _T = TypeVar("_T")
 _TEXTS: Final = frozenset({"key", "value", "range_end"})
@@ -32,6 +32,13 @@ def prefix_end(prefix: str | bytes) -> bytes:
     """
     data = as_bytes(prefix).rstrip(b"\xff")
     return data[:-1] + bytes((data[-1] + 1,)) if data else b"\0"
+
+
+def interval_read(request: RangeRequest | ListRequest | HistoryRequest) -> tuple[bytes, bytes]:
+    """The `key` and `range_end` of the keys that a request needs the permission to read."""
+    if isinstance(request, ListRequest):
+        return request.prefix or b"\0", prefix_end(request.prefix)
+    return request.key, request.range_end if isinstance(request, RangeRequest) else b""
 
 
 def as_bytes(text: str | bytes) -> bytes:

@@ -41,6 +41,10 @@ etcd's count of operations leaves one operation less for each level, so at most 
 can be nested inside 128 others. Anything deeper is rejected as malformed, because Python versions
 differ in how deep they can decode.
 """
+PREVIEW_BYTES: Final = 512
+"""A Preview has at most this many bytes of its value."""
+
+PageSize = Annotated[int, Meta(ge=1, le=1000)]
 
 
 class PutRequest(Struct, frozen=True, array_like=True, tag="put"):
@@ -77,6 +81,25 @@ class RangeRequest(Struct, frozen=True, array_like=True, tag="range"):
     max_mod_revision: Int64 = 0
     min_create_revision: Int64 = 0
     max_create_revision: Int64 = 0
+
+
+class ListRequest(Struct, frozen=True, array_like=True, tag="list"):
+    """List a page of the keys that begin with `prefix`, from the key `start` on.
+
+    With `folders`, keys that have a slash after the prefix are listed as one Folder.
+    """
+
+    prefix: bytes
+    start: bytes = b""
+    limit: PageSize = 100
+    folders: bool = True
+
+
+class HistoryRequest(Struct, frozen=True, array_like=True, tag="history"):
+    """Read one key, and its newest changes that are not compacted."""
+
+    key: bytes
+    limit: PageSize = 100
 
 
 class DeleteRangeRequest(Struct, frozen=True, array_like=True, tag="delete_range"):
@@ -160,10 +183,14 @@ class LeaseKeepAliveRequest(Struct, frozen=True, array_like=True, tag="lease_kee
 
 
 class LeaseTimeToLiveRequest(Struct, frozen=True, array_like=True, tag="lease_time_to_live"):
-    """Ask for the remaining time of a lease, and for its keys if `keys` is set."""
+    """Ask for the remaining time of a lease, and for its keys if `keys` is set.
+
+    A `limit` above 0 asks for only this many keys.
+    """
 
     id: Int64
     keys: bool = False
+    limit: Annotated[int, Meta(ge=0, le=1000)] = 0
 
 
 class LeaseLeasesRequest(Struct, frozen=True, array_like=True, tag="lease_leases"):
@@ -263,6 +290,8 @@ class AccessGetRequest(Struct, frozen=True, array_like=True, tag="access_get"):
 KeyOperation = (
     PutRequest
     | RangeRequest
+    | ListRequest
+    | HistoryRequest
     | DeleteRangeRequest
     | TxnRequest
     | CompactionRequest
@@ -314,6 +343,44 @@ class RangeResponse(Struct, frozen=True, array_like=True, tag="range"):
     kvs: tuple[KeyValue, ...] = ()
     more: bool = False
     count: int = 0
+
+
+class Preview(Struct, frozen=True, array_like=True, tag="preview"):
+    """A version of a key, with only the beginning of its value. Version 0 is a deletion."""
+
+    kv: KeyValue
+    value_bytes: int = 0
+
+
+class Folder(Struct, frozen=True, array_like=True, tag="folder"):
+    """A prefix that ends with a slash, and the number of all keys that begin with it."""
+
+    prefix: bytes
+    count: int
+
+
+class ListResponse(Struct, frozen=True, array_like=True, tag="list"):
+    """Keys and folders in ascending order. `count` is the number of all keys with the prefix.
+
+    `following` is the `start` of the next page, or empty. A page ends early if values are large.
+    """
+
+    entries: tuple[Preview | Folder, ...] = ()
+    count: int = 0
+    following: bytes = b""
+
+
+class HistoryResponse(Struct, frozen=True, array_like=True, tag="history"):
+    """A key, or None if it does not exist, and its changes, newest first.
+
+    `more` is true if older changes are left out, because of the limit or of large values.
+    `compact_revision` is the oldest revision that can be read, or 0 if nothing was compacted.
+    """
+
+    kv: KeyValue | None = None
+    changes: tuple[Preview, ...] = ()
+    more: bool = False
+    compact_revision: Int64 = 0
 
 
 class DeleteRangeResponse(Struct, frozen=True, array_like=True, tag="delete_range"):
@@ -476,6 +543,8 @@ class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failur
 Result = (
     PutResponse
     | RangeResponse
+    | ListResponse
+    | HistoryResponse
     | DeleteRangeResponse
     | TxnResponse
     | CompactionResponse
@@ -521,6 +590,8 @@ def reads_only(operation: Operation) -> bool:
 
 _READS: Final = (
     RangeRequest,
+    ListRequest,
+    HistoryRequest,
     LeaseTimeToLiveRequest,
     LeaseLeasesRequest,
     StatusRequest,

@@ -13,14 +13,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
+from dwcp.keys import interval_read
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     DeleteRangeRequest,
+    HistoryRequest,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
+    ListRequest,
     Operation,
     PutRequest,
     RangeRequest,
@@ -31,7 +34,14 @@ from dwcp.wire.operations import (
 ROOT: Final = "root"
 END: Final = b"\0"
 """The range end that means all keys from the start key on."""
-_ON_KEYS: Final = (RangeRequest, PutRequest, DeleteRangeRequest, TxnRequest)
+_ON_KEYS: Final = (
+    RangeRequest,
+    ListRequest,
+    HistoryRequest,
+    PutRequest,
+    DeleteRangeRequest,
+    TxnRequest,
+)
 _WITHOUT_KEYS: Final = (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -233,8 +243,8 @@ def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
 def _touched(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
     """The intervals that an operation reads or writes, and whether it writes them."""
     match operation:
-        case RangeRequest():
-            yield operation.key, operation.range_end, False
+        case RangeRequest() | ListRequest() | HistoryRequest():
+            yield *interval_read(operation), False
         case PutRequest():
             yield operation.key, b"", True
             if operation.prev_kv:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import starmap
 
+from dwcp.keys import interval_read
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.documents.frontiers import FrontierGetRequest
 from dwcp.wire.documents.strategies import StrategiesGetRequest
@@ -37,12 +38,14 @@ from dwcp.wire.operations import (
     DeleteRangeRequest,
     DocumentRequest,
     Failure,
+    HistoryRequest,
     KeyOperation,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
+    ListRequest,
     PutRequest,
     RangeRequest,
     StatusRequest,
@@ -168,8 +171,8 @@ class AccessTable:
                 return may_attach and _may_write(entry, key, b"", prev_kv=prev_kv)
             case DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv):
                 return _may_write(entry, key, end, prev_kv=prev_kv)
-            case RangeRequest(key=key, range_end=end):
-                return _covered(entry, key, end, write=False)
+            case RangeRequest() | ListRequest() | HistoryRequest():
+                return _covered(entry, *interval_read(operation), write=False)
             case TxnRequest(compare=compare, success=success, failure=failure):
                 self._meter.charge(cost * len(compare))
                 # A comparison reveals a key's value, so it needs the permission to read. Both

@@ -31,6 +31,8 @@ from dwcp.wire.operations import (
     DocumentResponse,
     Failure,
     HashKVRequest,
+    HistoryRequest,
+    HistoryResponse,
     KeyOperation,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -39,6 +41,8 @@ from dwcp.wire.operations import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
+    ListRequest,
+    ListResponse,
     Operation,
     PutRequest,
     RangeRequest,
@@ -51,6 +55,7 @@ from dwcp.wire.records import Parameters
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
+from dwcp_replica.store.kv.browse import browse, response_bytes
 from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable
@@ -284,6 +289,8 @@ class KeyStore:
             self.meter.charge(size_bytes // _SETTINGS_BYTES_PER_UNIT)
             if size_bytes > answer_bytes_max:
                 return failures.ANSWER_TOO_LARGE, 0
+        elif type(result) is ListResponse or type(result) is HistoryResponse:
+            size_bytes = response_bytes(result)
         elif type(result) is LeaseTimeToLiveResponse:
             size_bytes = sum(map(len, result.keys))
         elif type(result) is LeaseLeasesResponse:
@@ -305,17 +312,14 @@ class KeyStore:
                 return failure or self.keys.put(operation, answer_bytes_max)
             case DeleteRangeRequest():
                 return self.keys.delete_range(operation, answer_bytes_max)
+            case ListRequest() | HistoryRequest():
+                return browse(self.keys, operation, answer_bytes_max)
             case CompactionRequest():
                 return self.keys.compact(operation)
             case HashKVRequest():
                 return self.keys.hash(operation)
-            case StatusRequest():
-                return self._status()
-            case AlarmRequest():
-                return self._alarm(operation)
-            case DefragmentRequest():
-                self.keys.head.ask_to_defragment()
-                return DefragmentResponse()
+            case StatusRequest() | AlarmRequest() | DefragmentRequest():
+                return self._execute_maintenance(operation)
             case (
                 AccessSetRequest()
                 | AccessGetRequest()
@@ -332,6 +336,20 @@ class KeyStore:
                 return self._execute_document(operation)
             case _:
                 return self._execute_lease(operation, answer_bytes_max, client)
+
+    def _execute_maintenance(
+        self, operation: StatusRequest | AlarmRequest | DefragmentRequest
+    ) -> Result:
+        match operation:
+            case StatusRequest():
+                return self._status()
+            case AlarmRequest():
+                return self._alarm(operation)
+            case DefragmentRequest():
+                self.keys.head.ask_to_defragment()
+                return DefragmentResponse()
+            case _:
+                assert_never(operation)
 
     def _execute_access(
         self,

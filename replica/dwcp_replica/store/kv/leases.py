@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import sha256
+from itertools import islice
 from typing import Final
 
 from msgspec import structs
@@ -153,7 +154,7 @@ class Leases:
         lease = self.get(request.id)
         if lease is None:
             return LeaseTimeToLiveResponse(request.id)
-        keys = self.attached(request.id) if request.keys else ()
+        keys = self.attached(request.id, request.limit) if request.keys else ()
         if sum(map(len, keys)) > answer_bytes_max:
             return failures.ANSWER_TOO_LARGE
         voters = self.voters()
@@ -238,11 +239,11 @@ class Leases:
         keys = self._records.keys(RENEWAL + number(above + 1), after(RENEWAL))
         return (int.from_bytes(key[len(RENEWAL) :], "big") for key in keys)
 
-    def attached(self, id_: int) -> tuple[bytes, ...]:
-        """The keys that belong to a lease."""
+    def attached(self, id_: int, limit: int = 0) -> tuple[bytes, ...]:
+        """The keys that belong to a lease: all, or the first `limit`."""
         prefix = ATTACHED + signed(id_)
         keys: list[bytes] = []
-        for key in self._records.keys(prefix, after(prefix)):
+        for key in islice(self._records.keys(prefix, after(prefix)), limit or None):
             self._keys.meter.charge(1)
             keys.append(key[9:])
         return tuple(keys)

@@ -330,6 +330,34 @@ class Mvcc:
         elif (live := self.live(key)) is not None:
             yield live.now
 
+    def current(self, key: bytes, range_end: bytes) -> Iterator[KeyValue]:
+        """Return the existing keys in [key, range_end), in ascending order."""
+        for record_key, data in self._scan(*bounds(LIVE, key, range_end)):
+            yield key_value(record_key[1:], _decode_live(data).now)
+
+    def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
+        """Count the keys in [key, range_end). Set `use_index` only after a large count."""
+        low, high = bounds(LIVE, key, range_end)
+        if not use_index:
+            return self._count(low, high)
+        self.meter.charge(SEEK_UNITS)
+        return self._index.count(low, high)
+
+    def changes(self, key: bytes) -> Iterator[KeyValue]:
+        """Return the versions of a key that can be read, newest first. Version 0 is a deletion."""
+        live = self.live(key)
+        tip, version = (self._dead(key), None) if live is None else (live.tip, live.now)
+        place = None if tip is None else tip.place
+        while place is not None:
+            if version is not None:
+                yield key_value(key, version)
+            elif place[0] >= self.head.compacted:
+                yield KeyValue(key, create_revision=0, mod_revision=place[0], version=0)
+            if place[0] <= self.head.compacted:
+                return
+            event = self._event(place)
+            place, version = event.earlier, event.previous
+
     def check_put(self, request: PutRequest) -> Failure | None:
         """Check whether a put is possible in this state. The quota is checked elsewhere."""
         if (request.ignore_value or request.ignore_lease) and self.live(request.key) is None:

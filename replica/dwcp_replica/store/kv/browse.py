@@ -1,0 +1,100 @@
+"""Reads for people who look through the keys: a folder's content, and a key's history.
+
+Their work depends on the size of the answer, and not on the number of keys or revisions. With
+etcd's operations, a folder would need one round trip for each subfolder, and a history would need a
+watch that reads the events of all keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from dwcp.keys import prefix_end
+from dwcp.wire.operations import (
+    PREVIEW_BYTES,
+    Failure,
+    Folder,
+    HistoryRequest,
+    HistoryResponse,
+    KeyValue,
+    ListRequest,
+    ListResponse,
+    Preview,
+)
+from dwcp_replica.store import failures
+from dwcp_replica.store.kv.mvcc import COUNTED_MAX, VERSION_OVERHEAD_BYTES, Mvcc, stored_bytes
+
+READ_BYTES_MAX: Final = 16 * 1024**2
+"""An answer ends early once the values that were read for it have this size."""
+
+
+def browse(
+    keys: Mvcc, request: ListRequest | HistoryRequest, answer_bytes_max: int
+) -> ListResponse | HistoryResponse | Failure:
+    """List a page of keys and folders, or read a key with its newest changes."""
+    response = _list(keys, request) if isinstance(request, ListRequest) else _history(keys, request)
+    return failures.ANSWER_TOO_LARGE if response_bytes(response) > answer_bytes_max else response
+
+
+def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
+    count = keys.count(request.prefix, prefix_end(request.prefix))
+    entries: list[Preview | Folder] = []
+    read_bytes = 0
+    for kv, folder in _first_keys(keys, request):
+        if len(entries) == request.limit or read_bytes >= READ_BYTES_MAX:
+            return ListResponse(tuple(entries), count, folder or kv.key)
+        read_bytes += len(kv.value)
+        if folder:
+            inside = keys.count(folder, prefix_end(folder), use_index=count > COUNTED_MAX)
+            entries.append(Folder(folder, inside))
+        else:
+            entries.append(_preview(kv))
+    return ListResponse(tuple(entries), count)
+
+
+def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, bytes]]:
+    """The keys outside of folders, and the first key of each folder with the folder's prefix."""
+    start, end = max(request.start, request.prefix), prefix_end(request.prefix)
+    while True:
+        for kv in keys.current(start, end):
+            slash = kv.key.find(b"/", len(request.prefix)) if request.folders else -1
+            yield kv, (folder := kv.key[: slash + 1])
+            if folder:
+                start = prefix_end(folder)
+                break
+        else:
+            return
+
+
+def _history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
+    current: KeyValue | None = None
+    changes: list[Preview] = []
+    read_bytes, compacted = 0, max(0, keys.head.compacted)
+    for kv in keys.changes(request.key):
+        if len(changes) == request.limit or read_bytes >= READ_BYTES_MAX:
+            return HistoryResponse(current, tuple(changes), more=True, compact_revision=compacted)
+        if kv.version and not changes:
+            current = kv
+        read_bytes += len(kv.value)
+        changes.append(_preview(kv))
+    return HistoryResponse(current, tuple(changes), compact_revision=compacted)
+
+
+def response_bytes(response: ListResponse | HistoryResponse) -> int:
+    """The size of a response, as it counts towards the envelope's answer."""
+    if isinstance(response, HistoryResponse):
+        whole = 0 if response.kv is None else stored_bytes(response.kv)
+        return whole + sum(stored_bytes(change.kv) for change in response.changes)
+    return sum(
+        stored_bytes(one.kv)
+        if isinstance(one, Preview)
+        else len(one.prefix) + VERSION_OVERHEAD_BYTES
+        for one in response.entries
+    )
+
+
+def _preview(kv: KeyValue) -> Preview:
+    return Preview(replace(kv, value=kv.value[:PREVIEW_BYTES]), len(kv.value))

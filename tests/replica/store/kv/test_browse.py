@@ -1,0 +1,109 @@
+"""Folders and histories: their answers match plain reads, and cost only what they contain."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dwcp.wire.operations import (
+    PREVIEW_BYTES,
+    CompactionRequest,
+    DeleteRangeRequest,
+    Failure,
+    Folder,
+    HistoryRequest,
+    LeaseGrantRequest,
+    LeaseTimeToLiveRequest,
+    ListRequest,
+    PutRequest,
+    RangeRequest,
+)
+from dwcp_replica.store import KeyStore
+from support.store.key_store import START_MS, make, run
+
+NAMES = st.lists(st.sampled_from([b"a", b"/", b"0", b"\0", b"\xff"]), max_size=4).map(b"".join)
+CHANGES = st.sampled_from(
+    [PutRequest(b"k", b"1"), PutRequest(b"k", b"2"), DeleteRangeRequest(b"k"), PutRequest(b"x")]
+)
+
+
+def cost_of(store: KeyStore, operation: Any) -> tuple[Any, int]:
+    before = store.meter.used
+    return run(store, operation), store.meter.used - before
+
+
+@settings(max_examples=60)
+@given(st.sets(NAMES.filter(bool), min_size=5), NAMES, st.integers(1, 4), st.booleans())
+def test_the_pages_of_a_folder_cover_each_key_once(
+    names: set[bytes], prefix: bytes, limit: int, folders: bool
+) -> None:
+    (store, _), prefix = make(), prefix[:1]
+    expected: Counter[bytes] = Counter()
+    for name in names:
+        run(store, PutRequest(name))
+        if name.startswith(prefix):
+            first, slash, _ = name.removeprefix(prefix).partition(b"/")
+            expected[prefix + first + slash if folders else name] += 1
+    pages = [run(store, ListRequest(prefix, b"", limit, folders))]
+    while pages[-1].following:
+        pages.append(run(store, ListRequest(prefix, pages[-1].following, limit, folders)))
+    entries = [one for page in pages for one in page.entries]
+    listed = [(e.prefix, e.count) if isinstance(e, Folder) else (e.kv.key, 1) for e in entries]
+    assert listed == sorted(expected.items())
+    assert {page.count for page in pages} == {expected.total()}
+    assert all(len(page.entries) == limit for page in pages[:-1])
+
+
+@settings(max_examples=60)
+@given(st.lists(st.one_of(CHANGES, CHANGES, st.integers(0, 3)), min_size=4), st.booleans())
+def test_a_history_has_every_version_that_can_be_read(steps: list[Any], collects: bool) -> None:
+    store, _ = make()
+    for step in steps:
+        run(store, CompactionRequest(store.revision - step) if isinstance(step, int) else step)
+        if collects:
+            store.advance(START_MS)
+    history = run(store, HistoryRequest(b"k", 1000))
+    assert history.kv == next(iter(run(store, RangeRequest(b"k")).kvs), None)
+    changes = [change.kv for change in history.changes]
+    for revision in range(max(1, history.compact_revision), store.revision + 1):
+        then = [kv for kv in changes if kv.mod_revision <= revision][:1]
+        read = run(store, RangeRequest(b"k", revision=revision))
+        assert list(read.kvs) == [kv for kv in then if kv.version]
+    assert sum(kv.mod_revision <= history.compact_revision for kv in changes) <= 1
+
+
+def test_the_work_depends_only_on_the_answer() -> None:
+    store, _ = make()
+    run(store, LeaseGrantRequest(60, 1))
+    for number in range(3000):
+        run(store, PutRequest(b"flat/%d" % number, lease=1))
+        run(store, PutRequest(b"tree/%03d/%d" % (number % 15, number)))
+        run(store, PutRequest(b"hot"))
+    counting = 2000 // 4
+    for prefix, first in ((b"", Folder(b"flat/", 3000)), (b"tree/", Folder(b"tree/000/", 200))):
+        page, cost = cost_of(store, ListRequest(prefix, limit=10))
+        assert page.entries[0] == first
+        assert cost < counting + 10 * 20
+    page, cost = cost_of(store, ListRequest(b"flat/", b"flat/5", limit=10))
+    assert (len(page.entries), page.count, cost < counting + 40) == (10, 3000, True)
+    for key, length in ((b"hot", 10), (b"flat/0", 1)):
+        history, cost = cost_of(store, HistoryRequest(key, 10))
+        assert (len(history.changes), history.more, cost < 40) == (length, length == 10, True)
+    lease, cost = cost_of(store, LeaseTimeToLiveRequest(1, keys=True, limit=2))
+    assert (lease.keys, cost < 40) == ((b"flat/0", b"flat/1"), True)
+
+
+def test_large_values_are_cut_and_end_a_page_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dwcp_replica.store.kv.browse.READ_BYTES_MAX", 20_000)
+    store, _ = make()
+    for key in (b"a", b"a", b"a", b"b", b"c"):
+        run(store, PutRequest(key, bytes(10_000)))
+    page, history = run(store, ListRequest(b"")), run(store, HistoryRequest(b"a"))
+    assert (page.following, history.more, len(history.kv.value)) == (b"c", True, 10_000)
+    for previews in (page.entries, history.changes):
+        assert [(len(p.kv.value), p.value_bytes) for p in previews] == [(PREVIEW_BYTES, 10_000)] * 2
+    assert isinstance(store.execute(HistoryRequest(b"a"), 10_000)[0], Failure)
