@@ -50,6 +50,22 @@ def refuse(message: str) -> NoReturn:
     raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
 
 
+def offers_of(spec: ClusterSpec, members: tuple[str, ...], leader: str | None) -> list[Offer]:
+    """The actions that change the resource.
+
+    The page takes members and leader from the status, so that it does not wait for a silent member.
+    """
+    counts = range(1, rules.REPLICAS_MAX + 1)
+    sizes = tuple(str(n) for n in counts if rules.replicas_problem(n, spec.trust) is None)
+    alone = "No other member can take over." if len(members) == 1 else ""
+    return [
+        Offer("scale", sizes, str(spec.replicas)),
+        Offer("replace", members),
+        Offer("hand-over", current=leader or "", refusal=alone),
+        Offer("mode", MODES, spec.mode),
+    ]
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """A cluster as the operator's next round would see it."""
@@ -67,22 +83,10 @@ class ClusterView:
     def _agreed(self) -> Agreement:
         return agreement(verified_reports(self.observed), len(self._members))
 
-    def offers(self) -> list[Offer]:
-        """The actions that change the resource."""
-        spec, leader = self.cluster.spec, self._agreed.primary
-        counts = range(1, rules.REPLICAS_MAX + 1)
-        sizes = tuple(str(n) for n in counts if rules.replicas_problem(n, spec.trust) is None)
-        alone = "No other member can take over." if len(self._members) == 1 else ""
-        return [
-            Offer("scale", sizes, str(spec.replicas)),
-            Offer("replace", self._members),
-            Offer("hand-over", current=leader or "", refusal=alone),
-            Offer("mode", MODES, spec.mode),
-        ]
-
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""
-        offer = next(one for one in self.offers() if one.kind == action.kind)
+        offers = offers_of(self.cluster.spec, self._members, self._agreed.primary)
+        offer = next(one for one in offers if one.kind == action.kind)
         if offer.refusal:
             refuse(offer.refusal)
         if offer.choices and action.value not in offer.choices:

@@ -15,6 +15,7 @@ from dwcp_operator.cluster.actions import (
     ClusterView,
     Tree,
     merge,
+    offers_of,
     refuse,
     view_of,
 )
@@ -30,7 +31,7 @@ class LocalActions:
 
     def __init__(self, data_dir: Path) -> None:
         try:
-            self._layout = open_layout(data_dir)[0]
+            self._layout, _, self._manifest = open_layout(data_dir)
             self._platform = read_only_platform(self._layout)
         except (LocalError, ManifestError) as error:
             refuse(str(error))
@@ -38,7 +39,11 @@ class LocalActions:
 
     async def offers(self) -> list[Offer]:
         """All actions."""
-        return [*(await self._view()).offers(), Offer("backup")]
+        status = self._platform.status
+        if status is None:
+            refuse("the cluster has not started yet")
+        members = tuple(member.name for member in status.members)
+        return [*offers_of(self._manifest.spec, members, status.leader), Offer("backup")]
 
     async def preview(self, action: Action) -> Preview:
         """Local backups have no resource."""

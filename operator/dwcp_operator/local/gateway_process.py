@@ -7,10 +7,12 @@ is why the parts are put together here, and not in the gateway's package.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 from collections.abc import Mapping
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,8 @@ from dwcp_console.site import GatewaySite
 from dwcp_gateway import process
 from dwcp_gateway.backends import Backends
 from dwcp_runtime.addresses import split_address
+
+_ACTIONS = "dwcp_operator.local.actions"
 
 
 def run(options: process.Options, *, actions: bool) -> int:
@@ -35,6 +39,8 @@ def run(options: process.Options, *, actions: bool) -> int:
     def mount(backends: Backends) -> dict[str, web.Application]:
         status = partial(_read_status, data_dir)
         open_actions = partial(_open_actions, data_dir) if actions else None
+        if actions:  # this takes half a second, which the first visitor of the page would wait for
+            asyncio.get_running_loop().run_in_executor(None, import_module, _ACTIONS)
         return {PREFIX: Console(GatewaySite(backends, status, open_actions)).application()}
 
     return process.run(options, mount, _print_addresses)
@@ -45,7 +51,7 @@ def _print_addresses(url: str) -> None:
 
 
 def _open_actions(data_dir: Path) -> Actions:
-    """Import the planner on first use, because most gateways never need it."""
+    """Import the planner late, because gateways without actions never need it."""
     from dwcp_operator.local.actions import LocalActions
 
     return LocalActions(data_dir)

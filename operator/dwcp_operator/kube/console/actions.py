@@ -15,7 +15,14 @@ from dwcp import errors
 from dwcp._net.fetch_records import http_session
 from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
-from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
+from dwcp_operator.cluster.actions import (
+    APPLIED,
+    BACKUP_STEPS,
+    ClusterView,
+    offers_of,
+    refuse,
+    view_of,
+)
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster_state import MemberContact, StoredGenesis
 from dwcp_operator.errors import UnreadableError
@@ -24,7 +31,7 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
-from dwcp_operator.kube.snapshot import read_without_secrets
+from dwcp_operator.kube.snapshot import read_without_secrets, subject_of
 from dwcp_operator.kube.writer import Writer
 
 _CODES: Final = {
@@ -96,8 +103,10 @@ class KubeActions:
 
     async def offers(self) -> list[Offer]:
         """All actions; those that Kubernetes would refuse say which right is missing."""
-        offers = (await observe(self._api, self._raw)).offers()
+        status = self._raw.get("status") or {}
+        members = tuple(member["name"] for member in status.get("members", ()))
         with refusals():
+            offers = offers_of(subject_of(self._raw).cluster.spec, members, status.get("leader"))
             if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
                 refusal = "You need the right to patch this DWCPCluster."
                 offers = [msgspec.structs.replace(one, refusal=refusal) for one in offers]
