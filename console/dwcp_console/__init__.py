@@ -4,6 +4,7 @@
     monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
     documents.py  documents that several browser windows edit together
+    users.py      clients, users and roles with their rights, for administrators
     evidence.py   proofs that members lied, for the browser to check
     actions.py    the messages for changes of the cluster
     site.py       what differs between a gateway and Kubernetes

@@ -41,7 +41,8 @@ TOO_OLD: Final = "your version of the document is too old"
 VERSIONS_MAX: Final = 200
 """Versions of a document that edits may still refer to."""
 SYNC_MS: Final = 5_000
-NAME_MAX: Final = 200
+NAME_MAX: Final = 256
+NAMES_MAX: Final = 100
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]
 Runs = tuple[tuple[int, int], ...]
@@ -105,6 +106,37 @@ class DocumentEdit(Struct, frozen=True):
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
     edit: Splice | Assign | Make | Remove
+
+
+class Names(Struct, frozen=True):
+    """A page of documents' names, in order. `more` is true if others follow."""
+
+    names: tuple[str, ...]
+    more: bool
+
+
+async def document_names(backend: Backend, prefix: str, after: str) -> Names:
+    """The documents that the user may read, with this prefix and after this name."""
+    names: list[str] = []
+    while len(names) <= NAMES_MAX:
+        page = await backend.client.list_documents(
+            prefix, after=after, timeout_ms=backend.timeout_ms
+        )
+        names += [name for name in page.names if await _may_read(backend, name)]
+        if not page.more:
+            break
+        after = page.after  # never sent to the page: it may be a name that the user must not see
+    return Names(tuple(names[:NAMES_MAX]), len(names) > NAMES_MAX)
+
+
+async def _may_read(backend: Backend, name: str) -> bool:
+    try:
+        await backend.rights.permit(RangeRequest(_key_of(name)))
+    except errors.Refused as refused:
+        if refused.code != Code.PERMISSION_DENIED:
+            raise
+        return False
+    return True
 
 
 class Documents:

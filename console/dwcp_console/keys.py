@@ -7,7 +7,6 @@ saw, and is refused if somebody else has changed the key since.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator
 from typing import Annotated, Final
 
@@ -18,8 +17,12 @@ from dwcp import errors
 from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
+    PREVIEW_BYTES,
     Compare,
     DeleteRangeRequest,
+    Folder,
+    HistoryRequest,
+    HistoryResponse,
     KeyValue,
     LeaseLeasesRequest,
     LeaseLeasesResponse,
@@ -27,58 +30,65 @@ from dwcp.wire.operations import (
     LeaseRevokeResponse,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
+    ListRequest,
+    ListResponse,
     PutRequest,
     RangeRequest,
     RangeResponse,
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.watch import WatchEvent
 from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.backend import Backend
 
-PAGE_MAX: Final = 200
-PREVIEW_BYTES: Final = 160
+PAGE_MAX: Final = 100
 HISTORY_MAX: Final = 100
-HISTORY_S_MAX: Final = 3.0
-LEASES_MAX: Final = 500
+CHANGES_MAX: Final = 100
+"""Of a revision with more changes, the page gets only the last ones."""
+LEASES_MAX: Final = 200
+LEASE_KEYS_MAX: Final = 5
 
-Revision = Annotated[int, Meta(ge=0)]
+Revision = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
-class Row(Struct, frozen=True, rename="camel"):
-    """A key in the list; `value` has its first bytes, `size` counts all."""
+class Row(Struct, frozen=True, rename="camel", tag="key"):
+    """A version of a key. `value` has its first bytes, or is None for a deletion.
+
+    `size` counts all bytes of the value.
+    """
 
     key: bytes
-    value: bytes
+    value: bytes | None
     size: int
-    version: int
-    mod_revision: int
+    revision: int
     lease: str
 
 
-class Listing(Struct, frozen=True, rename="camel"):
-    """A page of keys in order; `count` is how many there are with this prefix."""
+class FolderRow(Struct, frozen=True, rename="camel", tag="folder"):
+    """A prefix that ends with a slash; `count` includes the keys of its subfolders."""
 
+    key: bytes
+    count: int
+
+
+class Listing(Struct, frozen=True, rename="camel"):
+    """A page of keys and folders in order; `count` is the number of all keys with the prefix.
+
+    `following` is the start of the next page, or empty.
+    """
+
+    prefix: bytes
     revision: int
     count: int
-    more: bool
-    rows: tuple[Row, ...]
-
-
-class Change(Struct, frozen=True, rename="camel"):
-    """One change of a key; `value` is None for a deletion."""
-
-    revision: int
-    key: bytes
-    value: bytes | None
-    version: int
+    following: bytes
+    rows: tuple[Row | FolderRow, ...]
 
 
 class Entry(Struct, frozen=True, rename="camel"):
     """A key with its whole value, None if it doesn't exist, and its changes, newest first.
 
-    `compacted` is the revision before which changes were deleted, or 0 if none were.
+    `more` is true if older changes are left out. `compacted` is the revision before which changes
+    were deleted, or 0 if none were.
     """
 
     key: bytes
@@ -87,7 +97,8 @@ class Entry(Struct, frozen=True, rename="camel"):
     mod_revision: int
     version: int
     lease: str
-    history: tuple[Change, ...]
+    history: tuple[Row, ...]
+    more: bool
     compacted: int
 
 
@@ -100,68 +111,57 @@ class Edit(Struct, frozen=True, rename="camel"):
 
 
 class LeaseRow(Struct, frozen=True, rename="camel"):
-    """A lease; times in seconds. The id is hexadecimal, as etcdctl prints it."""
+    """A lease with its first keys; times in seconds. The id is hexadecimal, as in etcdctl."""
 
     id: str
     ttl_s: int
     granted_ttl_s: int
     keys: tuple[bytes, ...]
+    more_keys: bool
 
 
-async def listing(backend: Backend, prefix: bytes, after: bytes) -> Listing:
-    """A page of the keys that start with `prefix` and follow the key `after`."""
-    first, end = prefix or b"\0", prefix_end(prefix)
-    asked = RangeRequest(after + b"\0" if after else first, end, limit=PAGE_MAX)
-    (header, page), (_, every) = await asyncio.gather(
-        backend.ask(asked, RangeResponse),
-        backend.ask(RangeRequest(first, end, count_only=True), RangeResponse),
-    )
+class Leases(Struct, frozen=True):
+    """The leases that expire first, and the number of all that the user may see."""
+
+    count: int
+    rows: tuple[LeaseRow, ...]
+
+
+async def listing(backend: Backend, prefix: bytes, start: bytes, *, folders: bool) -> Listing:
+    """A page of the keys that begin with `prefix`, from the key `start` on."""
+    header, page = await backend.ask(ListRequest(prefix, start, PAGE_MAX, folders), ListResponse)
     rows = tuple(
-        Row(kv.key, kv.value[:PREVIEW_BYTES], len(kv.value), kv.version, kv.mod_revision, _id(kv))
-        for kv in page.kvs
+        FolderRow(one.prefix, one.count)
+        if isinstance(one, Folder)
+        else _row(one.kv, one.value_bytes)
+        for one in page.entries
     )
-    return Listing(header.revision, every.count, page.more, rows)
+    return Listing(prefix, header.revision, page.count, page.following, rows)
 
 
 async def entry(backend: Backend, key: bytes) -> Entry:
     """One key and its history."""
-    header, response = await backend.ask(RangeRequest(key), RangeResponse)
-    changes, compacted = await _history(backend, key, header.revision)
-    kv = response.kvs[0] if response.kvs else None
-    if kv is None:
-        return Entry(key, None, 0, 0, 0, "", changes, compacted)
+    _, answer = await backend.ask(HistoryRequest(key, HISTORY_MAX), HistoryResponse)
+    kv = answer.kv or KeyValue(key, create_revision=0, mod_revision=0, version=0)
     return Entry(
-        key, kv.value, kv.create_revision, kv.mod_revision, kv.version, _id(kv), changes, compacted
+        key,
+        kv.value if kv.version else None,
+        kv.create_revision,
+        kv.mod_revision,
+        kv.version,
+        _id(kv),
+        tuple(_row(change.kv, change.value_bytes) for change in answer.changes),
+        answer.more,
+        answer.compact_revision,
     )
 
 
-async def _history(backend: Backend, key: bytes, revision: int) -> tuple[tuple[Change, ...], int]:
-    """The last changes of a key up to `revision`, newest first, and where they begin."""
-    changes: deque[Change] = deque(maxlen=HISTORY_MAX)
-    compacted = 0
-    try:
-        async with asyncio.timeout(HISTORY_S_MAX):
-            while True:
-                try:
-                    async for change in _until(backend, key, compacted + 1, revision):
-                        changes.append(change)
-                    break
-                except errors.Compacted as error:
-                    compacted = error.compact_revision
-    except TimeoutError:
-        pass  # a long history: show the part that has arrived
-    return tuple(reversed(changes)), compacted
-
-
-async def _until(backend: Backend, key: bytes, start: int, revision: int) -> AsyncIterator[Change]:
-    async with backend.watch(key, start_revision=start, progress=True) as watch:
-        watch.request_progress()
-        async for response in watch:
-            for event in response.events:
-                if event.kv.mod_revision <= revision:
-                    yield _change(event)
-            if response.revision >= revision:
-                return
+async def value_at(backend: Backend, key: bytes, revision: int) -> bytes:
+    """The whole value that a key had at a revision."""
+    _, answer = await backend.ask(RangeRequest(key, revision=revision), RangeResponse)
+    if not answer.kvs:
+        raise errors.Refused(Code.NOT_FOUND, f"the key did not exist at revision {revision}")
+    return answer.kvs[0].value
 
 
 async def edit(backend: Backend, wanted: Edit) -> int:
@@ -179,30 +179,35 @@ async def edit(backend: Backend, wanted: Edit) -> int:
     return header.revision
 
 
-async def leases(backend: Backend) -> list[LeaseRow]:
+async def leases(backend: Backend) -> Leases:
     """The leases whose keys the user may read, in order of expiry."""
     _, listed = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
     rows = await asyncio.gather(*(_lease(backend, one) for one in listed.leases[:LEASES_MAX]))
-    return [row for row in rows if row is not None]
+    return Leases(len(listed.leases) - rows.count(None), tuple(filter(None, rows)))
 
 
 async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
     try:
-        asked = LeaseTimeToLiveRequest(lease, keys=True)
+        asked = LeaseTimeToLiveRequest(lease, keys=True, limit=LEASE_KEYS_MAX + 1)
         _, one = await backend.ask(asked, LeaseTimeToLiveResponse)
     except errors.Refused as refused:
         if refused.code != Code.PERMISSION_DENIED:
             raise
         return None
-    return LeaseRow(f"{one.id:x}", one.ttl, one.granted_ttl, one.keys) if one.ttl >= 0 else None
+    if one.ttl < 0:
+        return None
+    first = one.keys[:LEASE_KEYS_MAX]
+    return LeaseRow(_lease_id(one.id), one.ttl, one.granted_ttl, first, first != one.keys)
 
 
 async def revoke(backend: Backend, lease: str) -> None:
     """End a lease that the user sees in the list, and delete its keys."""
     try:
-        number = int(lease, 16)
-    except ValueError:
-        raise errors.Refused(Code.INVALID_ARGUMENT, "a lease's id is hexadecimal") from None
+        number = int.from_bytes(int(lease, 16).to_bytes(8), signed=True)
+    except (ValueError, OverflowError):
+        raise errors.Refused(
+            Code.INVALID_ARGUMENT, "a lease's id has 16 hexadecimal digits"
+        ) from None
     if not (await backend.rights.is_root() or await backend.rights.sees_lease(number)):
         deny()
     await backend.ask(LeaseRevokeRequest(number), LeaseRevokeResponse)
@@ -213,14 +218,18 @@ async def events(backend: Backend, prefix: bytes) -> AsyncIterator[bytes]:
     async with backend.watch(prefix, prefix_end(prefix)) as watch:
         yield msgspec.json.encode([])
         async for response in watch:
-            yield msgspec.json.encode([_change(event) for event in response.events])
+            last = [event.kv for event in response.events[-CHANGES_MAX:]]
+            yield msgspec.json.encode([_row(kv, len(kv.value)) for kv in last])
 
 
-def _change(event: WatchEvent) -> Change:
-    kv = event.kv
-    value = kv.value if event.type == "PUT" else None
-    return Change(kv.mod_revision, kv.key, value, kv.version)
+def _row(kv: KeyValue, size: int) -> Row:
+    value = kv.value[:PREVIEW_BYTES] if kv.version else None
+    return Row(kv.key, value, size, kv.mod_revision, _id(kv))
 
 
 def _id(kv: KeyValue) -> str:
-    return f"{kv.lease:x}" if kv.lease else ""
+    return _lease_id(kv.lease) if kv.lease else ""
+
+
+def _lease_id(lease: int) -> str:
+    return f"{lease % 2**64:016x}"

@@ -4,10 +4,12 @@
     GET  /console/api/session      who is signed in, and what they may do
     POST /console/api/login, logout
     GET  /console/api/overview     the overview, live
-    GET  /console/api/keys, key, leases, watch
+    GET  /console/api/keys, key, value, leases, watch
     POST /console/api/edit, revoke
+    GET  /console/api/documents    a page of their names
     GET  /console/api/document     a document, live
     POST /console/api/document     an edit of it
+    GET  /console/api/users        clients, users and roles
     GET  /console/api/evidence     proofs that members lied
     GET  /console/api/actions      the changes of the cluster that the user can make
     POST /console/api/preview, apply
@@ -38,11 +40,12 @@ from dwcp.wire.codes import Code
 from dwcp.wire.decoders import json_decoder_of
 from dwcp_console import keys
 from dwcp_console.actions import Action
-from dwcp_console.documents import DocumentEdit
+from dwcp_console.documents import DocumentEdit, document_names
 from dwcp_console.evidence import proofs
 from dwcp_console.guard import HEADERS, Handler, end_session, refusal, set_session
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import Site, method_of
+from dwcp_console.users import users
 from dwcp_gateway.auth.tokens import TOKEN_S
 from dwcp_gateway.backend import Backend, code_of
 from dwcp_gateway.backends import PUBLIC_METHODS
@@ -107,10 +110,13 @@ class Console:
         get("/api/overview", self._overview)
         get("/api/keys", self._keys)
         get("/api/key", self._key)
+        get("/api/value", self._value)
         get("/api/watch", self._watch)
         get("/api/leases", self._leases)
         post("/api/edit", self._edit)
         post("/api/revoke", self._revoke)
+        get("/api/users", self._users)
+        get("/api/documents", self._list_documents)
         get("/api/document", self._document)
         post("/api/document", self._edit_document)
         get("/api/evidence", self._evidence)
@@ -212,13 +218,19 @@ class Console:
 
     async def _keys(self, request: web.Request) -> web.Response:
         asked = request.query
-        prefix, after = _bytes(asked.get("prefix", "")), _bytes(asked.get("after", ""))
-        return _json(await keys.listing(await self._backend(request), prefix, after))
+        prefix, start = _bytes(asked.get("prefix", "")), _bytes(asked.get("start", ""))
+        backend = await self._backend(request)
+        return _json(await keys.listing(backend, prefix, start, folders="flat" not in asked))
 
     async def _key(self, request: web.Request) -> web.Response:
         return _json(
             await keys.entry(await self._backend(request), _bytes(request.query.get("key", "")))
         )
+
+    async def _value(self, request: web.Request) -> web.Response:
+        key = _bytes(request.query.get("key", ""))
+        revision = msgspec.convert(request.query.get("revision"), keys.Revision, strict=False)
+        return _json({"value": await keys.value_at(await self._backend(request), key, revision)})
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
         prefix = _bytes(request.query.get("prefix", ""))
@@ -237,6 +249,13 @@ class Console:
         wanted = _decode_revoke(await request.read())
         await keys.revoke(await self._backend(request), wanted.id)
         return _json({})
+
+    async def _users(self, request: web.Request) -> web.Response:
+        return _json(await users(await self._backend(request)))
+
+    async def _list_documents(self, request: web.Request) -> web.Response:
+        prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
+        return _json(await document_names(await self._backend(request), prefix, after))
 
     async def _document(self, request: web.Request) -> web.StreamResponse:
         backend = await self._backend(request)

@@ -39,7 +39,7 @@ async def session_of(backend: Backend) -> Session:
     record, key = backend.client.record, backend.client.public_key
     client = next((one.name for one in record.clients if one.key == key), "")
     access = await backend.client.access(key, timeout_ms=backend.timeout_ms)
-    rights = None if access is None else _rights(access.grants)
+    rights = None if access is None else rights_of(access.grants)
     admin = access is None or access.admin
     user = backend.rights.user()
     name = None if backend.rights.client_name else user  # else the page shows the client
@@ -47,11 +47,12 @@ async def session_of(backend: Backend) -> Session:
         accounts = backend.accounts.current()
         if not accounts.is_root(name):
             roles = accounts.user(name).roles
-            rights = _rights(one for role in roles for one in accounts.role(role))
+            rights = rights_of(one for role in roles for one in accounts.role(role))
             admin = False
     cluster = f"{record.namespace}/{record.cluster}"
     return Session(cluster, name or "", client, user is not None, admin, rights)
 
 
-def _rights(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:
+def rights_of(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:
+    """A client's grants or a role's permissions, in one form."""
     return tuple(Right(one.key, one.range_end, one.read, one.write) for one in grants)

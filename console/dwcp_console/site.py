@@ -16,6 +16,7 @@ from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
 from dwcp_console.monitor import Monitor, Status
 from dwcp_console.session import Session, session_of
+from dwcp_console.users import ONLY_ADMINS_SEE
 from dwcp_gateway.auth.rights import NEEDS, Need
 from dwcp_gateway.auth.tokens import caller_of
 from dwcp_gateway.backend import Backend
@@ -126,7 +127,9 @@ class GatewaySite:
             if error.code != Code.PERMISSION_DENIED:
                 raise errors.Refused(Code.UNAUTHENTICATED, str(error)) from None
             if NEEDS.get(method_of(request)) is Need.ROOT:
-                raise errors.Refused(error.code, ONLY_ADMINS) from None
+                is_users = method_of(request) == "Console.users"
+                text = ONLY_ADMINS_SEE if is_users else ONLY_ADMINS
+                raise errors.Refused(error.code, text) from None
             raise
 
     async def actions(self, request: web.Request) -> Actions:

@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { call, useLoaded } from "./api";
-import { Notice, Panel, Prose } from "./parts";
+import { Loading, Notice, Panel, Prose } from "./parts";
 import type { Action, Offer, Preview } from "./types";
 
 const TEXTS: Record<Offer["kind"], { title: string; label: string; hint: string }> = {
@@ -28,7 +28,7 @@ export function Actions() {
           <Prose text={offers.problem} />
         </Notice>
       )}
-      {!offers.value && !offers.problem && <p class="empty">Asking the members…</p>}
+      {offers.busy && <Loading />}
       <div class="actions">
         {offers.value?.map((offer) => (
           <Card key={offer.kind} offer={offer} choose={setChosen} />
@@ -92,7 +92,7 @@ function Confirm({ action, close }: { action: Action; close: () => void }) {
         {TEXTS[action.kind].title}
         {action.value && `: ${action.value}`}
       </h2>
-      <div aria-live="polite">{preview ? <Plan preview={preview} /> : !problem && <p class="empty">Planning…</p>}</div>
+      <div aria-live="polite">{preview ? <Plan preview={preview} /> : !problem && <p class="empty" aria-busy="true">Planning…</p>}</div>
       {problem && (
         <Notice>
           <Prose text={problem} />

@@ -1,6 +1,6 @@
 // Calls to the server, and hooks that keep their answers.
 
-import { useCallback, useEffect, useRef, useState } from "preact/hooks";
+import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 
 const RETRY_MS = 1500;
 
@@ -49,6 +49,8 @@ function sentence(text: string): string {
 export interface Loaded<T> {
   value: T | null;
   problem: string | null;
+  /** Whether the first answer for this path is still missing. */
+  busy: boolean;
   reload: () => void;
 }
 
@@ -59,21 +61,33 @@ export function useLoaded<T>(path: string | null): Loaded<T> {
     value: null,
     problem: null,
   });
-  const [turn, setTurn] = useState(0);
-  useEffect(() => {
-    if (path === null) return;
+  const load = useRef(() => {});
+  useLayoutEffect(() => {
     let current = true;
-    call<T>(path).then(
-      (value) => current && setState({ path, value, problem: null }),
-      (error) => current && setState({ path, value: null, problem: error.message }),
-    );
+    let asking = false;
+    let again = false;
+    // One request at a time: if a reload replaced the running one, a slow answer would never be shown.
+    const ask = async () => {
+      again = asking;
+      if (asking || path === null || !current) return;
+      asking = true;
+      const answer = await call<T>(path).then(
+        (value) => ({ value, problem: null }),
+        (error) => ({ value: null, problem: error.message }),
+      );
+      asking = false;
+      if (current) setState({ path, ...answer });
+      if (again) void ask();
+    };
+    load.current = ask;
+    void ask();
     return () => {
       current = false;
     };
-  }, [path, turn]);
-  const reload = useCallback(() => setTurn((n) => n + 1), []);
+  }, [path]);
+  const reload = useCallback(() => load.current(), []);
   const fits = state.path === path;
-  return { value: fits ? state.value : null, problem: fits ? state.problem : null, reload };
+  return { value: fits ? state.value : null, problem: fits ? state.problem : null, busy: !fits, reload };
 }
 
 /** Like `useLoaded`, but keeps the previous answer until the next one arrives. */

@@ -9,11 +9,12 @@ import { Documents } from "./documents";
 import { Evidence } from "./evidence";
 import { duration } from "./format";
 import { Overview } from "./overview";
-import { Notice } from "./parts";
+import { Loading, Notice } from "./parts";
 import { useRoute } from "./route";
 import type { Update, Session } from "./types";
+import { Users } from "./users";
 
-const PAGES = { overview: "Overview", data: "Data", documents: "Documents", evidence: "Evidence", actions: "Actions" };
+const PAGES = { overview: "Overview", data: "Data", documents: "Documents", users: "Users", evidence: "Evidence", actions: "Actions" };
 const RETRY_MS = 3000;
 const STALE_MS = 3000;
 
@@ -42,7 +43,7 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
   const main = useRef<HTMLElement>(null);
   const page = kubernetes && !CLUSTER ? "clusters" : route.page in PAGES ? (route.page as keyof typeof PAGES) : "overview";
   const cluster = session?.cluster ?? CLUSTER ?? "";
-  const needsClient = page === "data" || page === "documents";
+  const needsClient = page === "data" || page === "documents" || page === "users";
   useEffect(() => {
     document.title = `${page === "clusters" ? "Clusters" : PAGES[page]} · ${cluster || "DWCP"}`;
   }, [page, cluster]);
@@ -78,11 +79,13 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
       <main id="main" ref={main} tabIndex={-1}>
         {page === "clusters" && <Clusters route={route} />}
         {needsClient && !session?.client && <h1>{PAGES[page]}</h1>}
+        {needsClient && !session && !problem && <Loading />}
         {needsClient && problem && <Notice>{problem} This page tries again by itself.</Notice>}
         {needsClient && session?.client === "" && <Notice tone="info">You need the right to read the Secret of one of this cluster’s clients.</Notice>}
         {page === "overview" && <Live />}
         {page === "data" && session?.client && <Data route={route} session={session} />}
         {page === "documents" && session?.client && <Documents route={route} />}
+        {page === "users" && session?.client && <Users session={session} />}
         {page === "evidence" && <Evidence />}
         {page === "actions" && <Actions />}
       </main>

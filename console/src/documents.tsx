@@ -1,68 +1,68 @@
 // Shared documents: texts that people type into together, values, and their conflicts.
 
-import { useState } from "preact/hooks";
-import { call, useStream } from "./api";
+import { useEffect, useRef, useState } from "preact/hooks";
+import { call, useLatest, useStream } from "./api";
 import { plural } from "./format";
-import { Notice, Panel, Sign } from "./parts";
-import type { Route } from "./route";
+import { KeepsFocus, Loading, Notice, Pager, Panel, Sign } from "./parts";
+import { go, link, type Route } from "./route";
 import { type Send, useSharedText } from "./shared-text";
 import type { Field, DocumentView } from "./types";
-
-const RECENT = "dwcp-documents";
-const RECENT_MAX = 12;
 
 type Edit = (edit: Record<string, unknown>) => Promise<number>;
 
 export function Documents({ route }: { route: Route }) {
   const name = route.query.get("name");
+  const first = useRef(name);
+  useEffect(() => {
+    if (name !== first.current) document.querySelector("main")?.focus();
+    first.current = name;
+  }, [name]);
   return (
     <>
       <h1>Documents</h1>
-      {name ? <Open key={name} name={name} /> : <Choose />}
+      {name ? <Open key={name} name={name} /> : <Choose route={route} />}
     </>
   );
 }
 
-function recent(): string[] {
-  try {
-    return JSON.parse(window.localStorage.getItem(RECENT) ?? "[]");
-  } catch {
-    return [];
-  }
-}
-
-function remember(name: string): void {
-  const names = [name, ...recent().filter((one) => one !== name)].slice(0, RECENT_MAX);
-  window.localStorage.setItem(RECENT, JSON.stringify(names));
-}
-
-function Choose() {
-  const [name, setName] = useState("");
-  const names = recent();
+function Choose({ route }: { route: Route }) {
+  const prefix = route.query.get("prefix") ?? "";
+  const after = route.query.get("after") ?? "";
+  const { value: page, problem, busy } = useLatest<{ names: string[]; more: boolean }>(`documents?${new URLSearchParams({ prefix, after })}`);
   const open = (event: Event) => {
     event.preventDefault();
-    remember(name);
-    window.location.hash = `#/documents?${new URLSearchParams({ name })}`;
+    window.location.hash = link("documents", { name: prefix });
   };
+  const nothing = after ? "There are no more documents." : prefix ? "No document begins with this name. Open it to create it." : "There are no documents that you may read. Type a name to create one.";
   return (
     <Panel title="Open a document" class="choose" aside={<span>a new name makes a new document</span>}>
       <form class="search" onSubmit={open}>
         <label>
           <span class="hidden">Name</span>
-          <input value={name} required maxLength={200} placeholder="Name, such as notes" onInput={(event) => setName(event.currentTarget.value)} />
+          <input type="search" value={prefix} required maxLength={256} placeholder="Name, such as notes" spellcheck={false} autocomplete="off" onInput={(event) => go("documents", { prefix: event.currentTarget.value })} />
         </label>
         <button type="submit" class="primary">
           Open
         </button>
       </form>
-      {names.length > 0 && (
-        <nav class="recent" aria-label="Opened lately">
-          {names.map((one) => (
-            <a key={one} href={`#/documents?${new URLSearchParams({ name: one })}`}>
-              {one}
-            </a>
-          ))}
-        </nav>
+      {problem && <Notice>{problem}</Notice>}
+      {!page && !problem && <Loading />}
+      {page && (
+        <KeepsFocus>
+          <div aria-busy={busy}>
+            <p class={page.names.length > 0 ? "count" : "empty"} role="status">
+              {page.names.length === 0 ? nothing : `${plural(page.names.length, "document")}${page.more || after ? " on this page" : prefix && " with this prefix"}`}
+            </p>
+            <ul class="rows names">
+              {page.names.map((name) => (
+                <li key={name}>
+                  <a href={link("documents", { name })}>{name}</a>
+                </li>
+              ))}
+            </ul>
+            <Pager first={after ? link("documents", { prefix }) : null} next={page.more ? link("documents", { prefix, after: page.names.at(-1) }) : null} />
+          </div>
+        </KeepsFocus>
       )}
     </Panel>
   );
@@ -93,7 +93,7 @@ function Open({ name }: { name: string }) {
       }
     >
       {(problem ?? failed) && <Notice>{problem ?? failed}</Notice>}
-      {snapshot === null && !problem && <p class="empty">Asking the members…</p>}
+      {snapshot === null && !problem && <Loading />}
       {clashes.length > 0 && (
         <Notice tone="warn">
           {plural(clashes.length, "value was", "values were")} changed by several people at the same time. Choose below which one to keep.

@@ -1,13 +1,37 @@
 // Numbers, times and bytes as people read them.
 
-const decoder = new TextDecoder("utf-8", { fatal: true });
+const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export function bytesOf(base64: string): Uint8Array {
-  return Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
+  const text = atob(base64);
+  const bytes = new Uint8Array(text.length);
+  for (let at = 0; at < text.length; at++) bytes[at] = text.charCodeAt(at);
+  return bytes;
 }
 
-export function base64Of(text: string): string {
-  return btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
+export function base64Of(data: string | Uint8Array): string {
+  const bytes = typeof data === "string" ? new TextEncoder().encode(data) : data;
+  return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+}
+
+/** A key as text, with \xNN for each byte that is not a visible character. `keyBytes` reverses it. */
+export function keyText(key: string | Uint8Array): string {
+  const bytes = typeof key === "string" ? bytesOf(key) : key;
+  let text = "";
+  for (let at = 0; at < bytes.length; ) {
+    const first = bytes[at]!;
+    const length = first < 0xc0 ? 1 : first < 0xe0 ? 2 : first < 0xf0 ? 3 : 4;
+    const letter = first < 0x80 ? String.fromCharCode(first) : textOf(base64Of(bytes.subarray(at, at + length)));
+    const visible = letter !== null && !/\p{C}/u.test(letter) && !(letter === "\\" && bytes[at + 1] === 0x78);
+    text += visible ? letter : `\\x${hexOf(bytes.subarray(at, at + 1))}`;
+    at += visible ? length : 1;
+  }
+  return text;
+}
+
+export function keyBytes(text: string): Uint8Array {
+  const parts = text.split(/\\x([0-9a-fA-F]{2})/);
+  return Uint8Array.from(parts.flatMap((part, at) => (at % 2 === 1 ? [parseInt(part, 16)] : [...new TextEncoder().encode(part)])));
 }
 
 export function hexOf(bytes: Uint8Array): string {
@@ -67,5 +91,5 @@ export function clock(ms: number): string {
 }
 
 export function plural(number: number, one: string, many = `${one}s`): string {
-  return `${number} ${number === 1 ? one : many}`;
+  return `${count(number)} ${number === 1 ? one : many}`;
 }

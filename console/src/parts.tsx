@@ -78,6 +78,38 @@ export function Panel(props: { title: string; aside?: ComponentChildren; class?:
   );
 }
 
+/** Stands in for content that is on its way. */
+export function Loading() {
+  return (
+    <p class="empty" aria-busy="true">
+      Asking the members…
+    </p>
+  );
+}
+
+/** Links to the first and the next page of a list, as far as they exist. */
+export function Pager({ first, next }: { first: string | null; next: string | null }) {
+  if (first === null && next === null) return null;
+  return (
+    <nav class="pager" aria-label="Pages of the list">
+      {first && <a href={first}>First page</a>}
+      {next && <a href={next}>Next page</a>}
+    </nav>
+  );
+}
+
+/** A part of the page that takes the focus when a link in it leads elsewhere, because the link disappears. */
+export function KeepsFocus({ children }: { children: ComponentChildren }) {
+  const follow = (event: MouseEvent) => {
+    if ((event.target as Element).closest("a")) (event.currentTarget as HTMLElement).focus();
+  };
+  return (
+    <div class="keeps-focus" tabIndex={-1} onClick={follow}>
+      {children}
+    </div>
+  );
+}
+
 export function Notice({ tone = "bad", children }: { tone?: Tone; children: ComponentChildren }) {
   return (
     <p class={`notice ${tone}`} role={tone === "bad" ? "alert" : "status"}>

@@ -22,10 +22,17 @@ export function useRoute(): Route {
   return route;
 }
 
-/** Open a page. Typing in a filter replaces the address, so that Back leaves the page. */
-export function go(page: string, query: Record<string, string | null | undefined> = {}): void {
+type Query = Record<string, string | null | undefined>;
+
+/** The address of a page, for a link. */
+export function link(page: string, query: Query = {}): string {
   const kept = new URLSearchParams(Object.entries(query).flatMap(([name, value]) => (value == null || (value === "" && name !== "key") ? [] : [[name, value]])));
   const text = kept.toString();
-  window.history.replaceState(null, "", `#/${page}${text && `?${text}`}`);
+  return `#/${page}${text && `?${text}`}`;
+}
+
+/** Open a page. Typing in a filter replaces the address, so that Back leaves the page. */
+export function go(page: string, query: Query = {}): void {
+  window.history.replaceState(null, "", link(page, query));
   window.dispatchEvent(new HashChangeEvent("hashchange"));
 }

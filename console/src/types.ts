@@ -101,27 +101,22 @@ export interface Session {
   rights: Right[] | null;
 }
 
+/** A version of a key, with the first bytes of its value. The value of a deletion is null. */
 export interface Row {
+  type: "key";
   key: string;
-  value: string;
+  value: string | null;
   size: number;
-  version: number;
-  modRevision: number;
+  revision: number;
   lease: string;
 }
 
 export interface Listing {
+  prefix: string;
   revision: number;
   count: number;
-  more: boolean;
-  rows: Row[];
-}
-
-export interface Change {
-  revision: number;
-  key: string;
-  value: string | null;
-  version: number;
+  following: string;
+  rows: (Row | { type: "folder"; key: string; count: number })[];
 }
 
 export interface Entry {
@@ -131,7 +126,8 @@ export interface Entry {
   modRevision: number;
   version: number;
   lease: string;
-  history: Change[];
+  history: Row[];
+  more: boolean;
   compacted: number;
 }
 
@@ -140,6 +136,17 @@ export interface Lease {
   ttlS: number;
   grantedTtlS: number;
   keys: string[];
+  moreKeys: boolean;
+}
+
+export interface Everybody {
+  adminKey: string;
+  clients: { name: string; key: string; admin: boolean; rights: Right[] | null }[];
+  enabled: boolean;
+  inFile: boolean;
+  problem: string;
+  users: { name: string; roles: string[]; client: string; hasPassword: boolean }[];
+  roles: { name: string; rights: Right[] | null }[];
 }
 
 export interface Field {

@@ -61,9 +61,12 @@ async def test_an_edit_of_a_document_reaches_its_stream(http: aiohttp.ClientSess
         assert (await anext(versions))["fields"] == []
         assert (await call(http, "document", {"name": "plan", "edit": edit}))[0] == 200
         assert [field["value"] for field in (await anext(versions))["fields"]] == ["Ann"]
+    assert await call(http, "documents?prefix=pl") == (200, {"names": ["plan"], "more": False})
 
 
 async def test_a_preview_shows_the_planned_steps(http: aiohttp.ClientSession) -> None:
+    _, offers = await call(http, "actions")
+    assert [len(one["choices"]) for one in offers if one["kind"] == "replace"] == [4]
     status, preview = await call(http, "preview", {"kind": "scale", "value": "7"})
     assert status == 200, preview
     assert "replicas: 7" in preview["resource"]

@@ -14,7 +14,9 @@ from playwright.sync_api import Browser, BrowserContext, Page, expect
 
 from dwcp.sync import SyncClient
 from support.console.cluster import Cluster, running, start_gateway
+from support.console.crawl import crawl
 from support.console.page import apply, preview, status_of
+from support.gateway.json_api import b64
 
 pytestmark = [
     pytest.mark.slow,
@@ -92,8 +94,15 @@ def test_keys_are_browsed_edited_and_watched(
     page.goto(f"{console}#/data")
     keys = page.get_by_role("region", name="Keys")
     expect(keys.get_by_role("status")).to_contain_text("9 keys")
-    page.get_by_role("searchbox").fill("config/")
+    rows = keys.get_by_role("listitem")
+    expect(rows).to_have_text(["config/7 keys", "services/2 keys"])
+    page.get_by_label("Folders").uncheck()
+    expect(rows).to_have_count(9)
+    page.get_by_label("Folders").check()
+    keys.get_by_role("link", name="config/").click()
     expect(keys.get_by_role("status")).to_contain_text("7 keys with this prefix")
+    page.get_by_role("searchbox").fill("config/w")
+    expect(rows).to_have_text(["web/3 keys"])
 
     page.get_by_role("button", name="New key").click()
     page.get_by_label("Key", exact=True).fill("config/web/colour")
@@ -110,7 +119,7 @@ def test_keys_are_browsed_edited_and_watched(
     expect(keys).to_contain_text("live")
     store.put("config/web/colour", "green")
     expect(page.get_by_text("Somebody changed this key while you were editing")).to_be_visible()
-    expect(keys.get_by_role("button", name="config/web/colour")).to_contain_text("green")
+    expect(keys.get_by_role("link", name="colour")).to_contain_text("green")
     page.get_by_role("button", name="Save").click()
     expect(page.get_by_role("alert")).to_contain_text("Nothing was written")
     page.get_by_role("button", name="Load the new value").click()
@@ -126,6 +135,21 @@ def test_keys_are_browsed_edited_and_watched(
     expect(page.get_by_text("This key doesn’t exist now")).to_be_visible()
     expect(history.first).to_contain_text("deleted")
     assert store.get("config/web/colour") is None
+
+
+def test_binary_keys_and_long_values_can_be_opened(
+    page: Page, console: str, store: SyncClient
+) -> None:
+    long = "é" * 1000
+    for value in (long, "short"):
+        store.put(b"\xff\\x41/\0\xc3\xa9", value)
+    page.goto(f"{console}#/data")
+    page.get_by_role("link", name=r"\xff\x5cx41/").click()
+    page.get_by_role("link", name=r"\x00é").click()
+    page.get_by_role("button", name="Restore").click()
+    expect(page.get_by_label("Value")).to_have_value(long)
+    page.get_by_role("button", name="Close").click()
+    expect(page.get_by_role("link", name=r"\x00é")).to_be_focused()
 
 
 def test_leases_are_shown_and_revoked(page: Page, console: str, store: SyncClient) -> None:
@@ -200,20 +224,18 @@ def test_the_browser_verifies_the_proof_against_a_liar(
         picture(page, "console-evidence")
 
 
-@pytest.mark.parametrize(
-    "where",
-    ["", "#/data", "#/data?view=leases", "#/documents?name=plan", "#/evidence", "#/actions"],
-)
-def test_every_page_works_on_a_phone_in_dark_mode(
-    browser: Browser, console: str, axe: Check, where: str
+def test_every_page_needs_few_requests_and_works_on_a_phone_in_dark_mode(
+    browser: Browser, console: str, store: SyncClient, axe: Check
 ) -> None:
+    store.put("a", "b")
     context = browser.new_context(viewport={"width": 360, "height": 740}, color_scheme="dark")
     page = context.new_page()
-    page.goto(f"{console}{where}")
-    expect(page.get_by_role("region").first).to_be_visible()
-    wide = page.evaluate("document.documentElement.scrollWidth")
-    assert wide <= 360, f"the page is {wide} pixels wide"
-    axe(page)
+    for visit in crawl(page, console, "#/documents?name=plan"):
+        # On a slow machine, a page may refresh a part before it shows the others.
+        assert len(set(visit.requests)) <= 4, visit
+        wide = page.evaluate("document.documentElement.scrollWidth")
+        assert wide <= 360, f"{visit.address} is {wide} pixels wide"
+        axe(page)
     context.close()
 
 
@@ -263,7 +285,9 @@ def test_a_user_signs_in_and_out(context: BrowserContext, guarded: str, axe: Che
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
 
 
-def test_users_stay_within_their_rights(page: Page, console: str) -> None:
+def test_users_stay_within_their_rights(
+    page: Page, console: str, axe: Check, picture: Keep
+) -> None:
     def auth(path: str, token: str = "", **body: object) -> dict[str, str]:
         url = console.replace("console/", f"v3/auth/{path}")
         answer = page.request.post(url, data=body, headers={"Authorization": token})
@@ -274,6 +298,15 @@ def test_users_stay_within_their_rights(page: Page, console: str) -> None:
         auth("user/add", name=name, password="secret")
     auth("role/add", name="root")
     auth("user/grant", user="root", role="root")
+    auth("role/add", name="web")
+    auth("role/grant", name="web", perm={"key": b64("web/"), "range_end": b64("web0")})
+    auth("user/grant", user="bob", role="web")
+    page.goto(f"{console}#/users")
+    expect(page.get_by_role("row", name="default administrator")).to_contain_text("all keys")
+    expect(page.get_by_role("row", name="bob Role web")).to_contain_text("Password")
+    expect(page.get_by_role("row", name="Read keys that begin with web/")).to_contain_text("bob")
+    axe(page)
+    picture(page, "console-users")
     page.goto(console)
     expect(page.get_by_role("region", name="Members")).to_be_visible()
     auth("enable")
@@ -287,6 +320,12 @@ def test_users_stay_within_their_rights(page: Page, console: str) -> None:
         assert status_of(page, "preview", {"kind": "scale", "value": "7"}) == 403
         assert status_of(page, "apply", {"kind": "backup"}) == 403
         assert status_of(page, "key?key=61") == 403
+        page.get_by_role("link", name="Data").click()
+        page.get_by_role("link", name="web/").click()  # one of bob's rights
+        expect(page.get_by_text("0 keys with this prefix")).to_be_visible()
+        page.get_by_role("link", name="Users").click()
+        expect(page.get_by_role("region")).to_contain_text(["Read keys that begin with web/"])
+        expect(page.get_by_role("region")).to_have_count(1)
     finally:
         auth("disable", auth("authenticate", name="root", password="secret")["token"])
 

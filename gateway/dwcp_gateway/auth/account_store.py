@@ -87,6 +87,11 @@ class AccountStore:
         return stamp_ms / 1000
 
     @property
+    def has_file(self) -> bool:
+        """True if the accounts are those of the gateway's user file."""
+        return self._file is not None
+
+    @property
     def is_known(self) -> bool:
         """True if the accounts were read recently enough to decide with them."""
         return time.monotonic() < self._valid_until_s
@@ -318,6 +323,13 @@ def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
         return msgspec.json.decode(response.data, type=Accounts), ""
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
         return Accounts(), DAMAGED if response.enabled else ""  # a new cluster has no data
+
+
+async def read_accounts(client: Client, timeout_ms: int) -> tuple[Accounts, str]:
+    """The cluster's users and roles, or why there are none. Raises errors.DWCPError."""
+    _, stored = await driver_of(client).ask(AccountsGetRequest(), AccountsResponse, timeout_ms)
+    accounts, problem = _decode(stored)
+    return msgspec.structs.replace(accounts, enabled=stored.enabled), problem
 
 
 async def disable_authentication(client: Client) -> None:

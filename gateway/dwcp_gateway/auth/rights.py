@@ -68,7 +68,7 @@ NEEDS: Final = {
         Cluster="MemberList",
         Maintenance="Alarm",  # `etcdctl endpoint health` lists alarms; changing them needs root
         Auth="UserGet RoleGet",
-        Console="session clusters keys key watch leases edit revoke document",
+        Console="session clusters keys key value watch leases edit revoke document documents",
     ),
     **_methods(
         Need.ROOT,
@@ -78,7 +78,7 @@ NEEDS: Final = {
         Auth="AuthEnable AuthDisable AuthStatus UserAdd UserList UserDelete UserChangePassword "
         "UserGrantRole UserRevokeRole RoleAdd RoleList RoleDelete RoleGrantPermission "
         "RoleRevokePermission",
-        Console="actions preview apply",
+        Console="users actions preview apply",
     ),
 }
 

@@ -85,10 +85,11 @@ async def test_every_route_of_the_console_is_checked(tmp_path: Path, *, file: bo
             body: object = {} if route.method == "POST" else None
             statuses = []
             for token in ("", ann, root):
-                async with gateway.console(name, token, body) as answer:
+                # The prefix is refused at once. These members have no documents to list.
+                async with gateway.console(f"{name}?prefix={'0' * 300}", token, body) as answer:
                     statuses.append(answer.status)
             assert statuses[0] == 401, name
-            assert statuses[1] == 403 or name not in ("actions", "preview", "apply"), name
+            assert statuses[1] == 403 or name not in ("users", "actions", "preview", "apply"), name
             assert statuses[2] not in (401, 403), name
         for name in ("keys", "key?key=61"):
             async with gateway.console(name, ann) as answer:
@@ -158,7 +159,7 @@ async def test_the_console_shows_and_revokes_only_own_leases(tmp_path: Path, *, 
         await gateway.ok("lease/grant", root, TTL=600, ID=3)
         assert (await gateway.ok("lease/leases", ann))["leases"] == [{"ID": "2"}]
         async with gateway.console("leases", ann) as answer:
-            assert [row["id"] for row in await answer.json()] == ["2"]
+            assert [int(row["id"], 16) for row in (await answer.json())["rows"]] == [2]
         for lease, status in (("1", 403), ("3", 403), ("2", 200)):
             async with gateway.console("revoke", ann, {"id": lease}) as answer:
                 assert answer.status == status

@@ -1,0 +1,106 @@
+"""Who may do what: the cluster's clients, and etcd's users and roles.
+
+Only administrators see this. It has names, public keys and rights, and never a password's hash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from msgspec import Struct
+
+from dwcp import errors
+from dwcp.wire.codes import Code
+from dwcp.wire.records import ClientIdentity
+from dwcp_console.session import Right, rights_of, session_of
+from dwcp_gateway.auth.account_store import read_accounts
+from dwcp_gateway.auth.accounts import ROOT, Accounts
+from dwcp_gateway.backend import Backend
+
+ONLY_ADMINS_SEE: Final = "only administrators can see users and their rights"
+
+
+class ClientRow(Struct, frozen=True, rename="camel"):
+    """A client and its public key, in hexadecimal. `rights` is None for all rights."""
+
+    name: str
+    key: str
+    admin: bool
+    rights: tuple[Right, ...] | None
+
+
+class UserRow(Struct, frozen=True, rename="camel"):
+    """A user of etcd's API. A user from a user file has a `client` instead of roles."""
+
+    name: str
+    roles: tuple[str, ...]
+    client: str
+    has_password: bool
+
+
+class RoleRow(Struct, frozen=True, rename="camel"):
+    """A role. `rights` is None for root, which has all rights whatever it was granted."""
+
+    name: str
+    rights: tuple[Right, ...] | None
+
+
+class Users(Struct, frozen=True, rename="camel"):
+    """The page. `admin_key` is the public key that signs changes of members and clients.
+
+    `in_file`: the users are those of this gateway's user file. `enabled`: callers must sign in.
+    `problem` says why users and roles are unknown, and is usually empty.
+    """
+
+    admin_key: str
+    clients: tuple[ClientRow, ...]
+    enabled: bool
+    in_file: bool
+    problem: str
+    users: tuple[UserRow, ...]
+    roles: tuple[RoleRow, ...]
+
+
+async def users(backend: Backend) -> Users:
+    """Everybody's rights. Raises errors.Refused unless the caller is an administrator."""
+    if not (await session_of(backend)).admin:
+        raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS_SEE)
+    record, store = backend.client.record, backend.accounts
+    clients = await asyncio.gather(*(_client(backend, one) for one in record.clients))
+    if store is not None and store.has_file:
+        accounts, problem, in_file = store.current(), "", True
+    else:
+        (accounts, problem), in_file = (
+            await read_accounts(backend.client, backend.timeout_ms),
+            False,
+        )
+    rows = tuple(
+        UserRow(name, user.roles, user.client, user.password != "")
+        for name, user in sorted(accounts.users.items())
+    )
+    return Users(
+        record.admin.hex(),
+        tuple(clients),
+        accounts.enabled,
+        in_file,
+        problem,
+        rows,
+        _roles(accounts),
+    )
+
+
+async def _client(backend: Backend, client: ClientIdentity) -> ClientRow:
+    access = await backend.client.access(client.key, timeout_ms=backend.timeout_ms)
+    if access is None:
+        return ClientRow(client.name, client.key.hex(), admin=True, rights=None)
+    return ClientRow(client.name, client.key.hex(), access.admin, rights_of(access.grants))
+
+
+def _roles(accounts: Accounts) -> tuple[RoleRow, ...]:
+    # The role root can be granted without being created.
+    names = {*accounts.roles, *(role for user in accounts.users.values() for role in user.roles)}
+    return tuple(
+        RoleRow(name, None if name == ROOT else rights_of(accounts.roles.get(name, ())))
+        for name in sorted(names)
+    )

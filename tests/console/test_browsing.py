@@ -1,0 +1,100 @@
+"""Keys, leases, documents and users through the console's API: what each costs, and who sees it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dwcp.results import DocumentList
+from dwcp.wire.operations import PutRequest
+from dwcp_console.documents import NAMES_MAX, document_names
+from dwcp_gateway.auth.tokens import Caller
+from support.gateway.guarded import HttpCaller, cluster
+from support.gateway.json_api import b64
+
+
+async def get(gateway: HttpCaller, route: str, token: str = "", status: int = 200) -> Any:
+    async with gateway.console(route, token) as answer:
+        assert answer.status == status, route
+        return await answer.json()
+
+
+async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        gateway, lease = await members.gateway(), await members.admin.lease_grant(600)
+        for value in ("old" * 1000, "new"):
+            await members.admin.put("key", value)
+        for folder in range(5):
+            puts = (PutRequest(b"f/%d/%04d" % (folder, n), lease=lease.id) for n in range(1000))
+            await members.admin.execute(*puts)
+        meter = members.loopback.nodes[0].store.key_store.meter
+
+        async def shown(route: str) -> Any:
+            before = meter.used
+            answer = await get(gateway, route)
+            assert meter.used - before < 1000, f"{route} has read the keys or their events"
+            return answer
+
+        top = await shown("keys")
+        assert (top["count"], top["rows"][0]["count"], len(top["rows"])) == (5001, 5000, 2)
+        assert [row["count"] for row in (await shown("keys?prefix=662f"))["rows"]] == [1000] * 5
+        last = await shown(f"keys?prefix=662f&flat&start={b'f/4/0899'.hex()}")
+        assert (len(last["rows"]), last["following"]) == (100, b64("f/4/0999"))
+        (row,) = (await shown("leases"))["rows"]
+        assert (len(row["keys"]), row["moreKeys"]) == (5, True)
+        new, old = (await shown("key?key=6b6579"))["history"]
+        assert (new["value"], old["size"], len(old["value"]) < 1000) == (b64("new"), 3000, True)
+        whole = await shown(f"value?key=6b6579&revision={old['revision']}")
+        assert whole["value"] == b64("old" * 1000)
+        for revision in ("", "-1", "x", str(2**63)):
+            await get(gateway, f"value?key=6b6579&revision={revision}", status=400)
+
+
+@pytest.mark.parametrize("file", [False, True], ids=["accounts", "user file"])
+async def test_only_administrators_see_users_and_nobody_sees_hashes(
+    tmp_path: Path, *, file: bool
+) -> None:
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway(file=file)
+        if not file:  # without users, everybody acts as the gateway's client
+            await get(await members.gateway(client="web"), "users", status=403)
+        root, ann = await gateway.enable()
+        assert "can see users" in (await get(gateway, "users", ann, 403))["error"]
+        await get(gateway, f"keys?prefix={b'web/'.hex()}", ann)
+        for route in (f"keys?prefix={b'web'.hex()}", "value?key=61&revision=1"):
+            await get(gateway, route, ann, 403)
+        seen = await get(gateway, "users", root)
+        assert "scrypt" not in str(seen)
+        web = {"key": b64("web/"), "rangeEnd": b64("web0"), "read": True, "write": True}
+        clients = {one["name"]: (one["admin"], one["rights"]) for one in seen["clients"]}
+        assert (clients["app"], clients["web"]) == ((True, None), (False, [web]))
+        assert (seen["enabled"], seen["inFile"]) == (True, file)
+        rights = {"roles": [], "client": "web"} if file else {"roles": ["web"], "client": ""}
+        assert seen["users"][0] == {"name": "ann", "hasPassword": True} | rights
+        roles = {one["name"]: one["rights"] and one["rights"][1] for one in seen["roles"]}
+        assert roles == ({} if file else {"root": None, "web": web})
+
+
+async def test_a_user_sees_only_the_names_of_documents_that_it_may_read(tmp_path: Path) -> None:
+    names = [f"{folder}/{n:03}" for folder in "abc" for n in range(NAMES_MAX + 1)]
+
+    async def list_documents(_prefix: str, *, after: str, **_: int) -> DocumentList:
+        page = tuple(name for name in names if name > after)[:40]
+        return DocumentList(page, page[-1] != names[-1], page[-1])
+
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway()
+        root, ann = await gateway.enable()
+        every = {"key": b64("documents/"), "range_end": b64("documents0")}
+        some = {"key": b64("documents/b/"), "range_end": b64("documents/b0")}
+        await gateway.ok("auth/role/revoke", root, role="web", **every)
+        await gateway.ok("auth/role/grant", root, name="web", perm=some)
+        backend: Any = await gateway.backends.choose("Console.documents", Caller(ann))
+        backend.client = SimpleNamespace(list_documents=list_documents)  # these members have none
+        first = await document_names(backend, "", "")
+        second = await document_names(backend, "", first.names[-1])
+        assert (first.more, second.more) == (True, False)
+        assert [*first.names, *second.names] == [name for name in names if name[0] == "b"]

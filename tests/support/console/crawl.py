@@ -1,0 +1,61 @@
+"""Finds the console's pages by following their links, so that tests cover new pages too."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from urllib.parse import parse_qs
+
+from playwright.sync_api import Page
+
+OBSERVE = """
+const asked = [], plainFetch = window.fetch;
+let waiting = 0;
+window.fetch = (url, init) => {
+    asked.push(url);
+    waiting++;
+    return plainFetch(url, init).finally(() => waiting--);
+};
+window.whenShown = async (selector) => {
+    const busy = () => waiting > 0 || document.querySelector("[aria-busy=true]");
+    while (busy() || !document.querySelector(selector)) await new Promise(requestAnimationFrame);
+    const requests = [...asked];
+    await new Promise((painted) => requestAnimationFrame(() => setTimeout(painted)));
+    return { ms: performance.now(), requests };
+};
+whenShown("main section, main [role=alert]").then((shown) => (window.shown = shown));
+"""
+LINKS = """[...document.querySelectorAll('a[href^="#/"]')].map((a) => a.getAttribute('href'))"""
+
+
+@dataclass(frozen=True)
+class Visit:
+    """A page, the time from opening its address to its content, and its requests until then."""
+
+    address: str
+    shown_s: float
+    requests: list[str]
+
+
+def crawl(page: Page, console: str, *more: str, per_kind: int = 1) -> Iterator[Visit]:
+    """Load each page anew, and yield while it is shown.
+
+    Pages with the same name and the same parameters' names are of one kind. `more` are addresses
+    that no link leads to.
+    """
+    page.add_init_script(OBSERVE)
+    addresses, kinds = ["#/", *more], Counter[tuple[str, ...]]()
+    for address in addresses:
+        page.goto("about:blank")
+        page.goto(console + address)
+        shown = page.wait_for_function("() => window.shown", polling=100).json_value()
+        assert page.get_by_role("alert").all_inner_texts() == [], address
+        for link in page.evaluate(LINKS):
+            name, _, query = link.partition("?")
+            kind = (name, *sorted(parse_qs(query)))
+            if link not in addresses and kinds[kind] < per_kind:
+                kinds[kind] += 1
+                addresses.append(link)
+        yield Visit(address, shown["ms"] / 1000, shown["requests"])
+    assert len(addresses) > 8, f"the links were not found: {addresses}"
