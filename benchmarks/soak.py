@@ -32,7 +32,6 @@ import aiohttp
 import psutil
 
 from dwcp import Client, DWCPError
-from dwcp.keys import prefix_end
 from dwcp_operator.admin.epochs import refresh_epoch
 from dwcp_operator.local import control, ports
 from dwcp_operator.local.layout import Layout, open_layout, prepare
@@ -207,7 +206,7 @@ class Soak:
         versions: dict[bytes, int] = {}
         async with (
             self._client() as client,
-            client.watch("watched/", prefix_end("watched/")) as watch,
+            client.watch(prefix="watched/") as watch,
         ):
             async for response in watch:
                 for event in response.events:

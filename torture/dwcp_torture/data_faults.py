@@ -14,7 +14,6 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
 from dwcp_operator.backups.attempt import Attempt, Policy
 from dwcp_operator.backups.catalog import Catalog
@@ -67,7 +66,7 @@ async def fill_store(layout: Layout, _name: str, dice: Random) -> None:
                 break
         if await client.get(f"{PREFIX}0") is None:
             raise TortureError("a full store lost a key")
-        await client.delete(PREFIX, prefix_end(PREFIX))
+        await client.delete(prefix=PREFIX)
         async with asyncio.timeout(STEP_S_MAX):
             while not await _is_written(client, PREFIX, b""):  # noqa: ASYNC110 - others free the room
                 await asyncio.sleep(0.1)
@@ -116,7 +115,7 @@ def stop_restored(layout: Layout) -> None:
 
 async def _ledger(client: Client) -> dict[bytes, int]:
     """The ledgers' keys. Their values only grow."""
-    response = await client.range(LEDGER_PREFIX, prefix_end(LEDGER_PREFIX))
+    response = await client.range(prefix=LEDGER_PREFIX)
     return {kv.key: int(kv.value) for kv in response.kvs}
 
 

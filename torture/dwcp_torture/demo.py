@@ -24,7 +24,6 @@ from typing import Final, TypeVar
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.keys import prefix_end
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.files import last_lines
@@ -40,7 +39,6 @@ WRITERS: Final = 4
 PACE_S: Final = 0.005
 START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
-PAGE: Final = 1000
 
 T = TypeVar("T")
 
@@ -133,14 +131,7 @@ class Workload:
         return len(wanted)
 
     async def _read_all(self) -> dict[str, bytes]:
-        stored: dict[str, bytes] = {}
-        start, end = PREFIX.encode(), prefix_end(PREFIX)
-        while True:
-            page = await self.client.range(start, end, limit=PAGE)
-            stored.update((kv.key.decode(), kv.value) for kv in page.kvs)
-            if not page.more:
-                return stored
-            start = page.kvs[-1].key + b"\0"
+        return {kv.key.decode(): kv.value async for kv in self.client.scan(prefix=PREFIX)}
 
     def longest_pause_ms(self, since: float) -> int:
         """The longest time between two acknowledged writes around and after `since`."""

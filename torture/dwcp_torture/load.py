@@ -30,7 +30,8 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
-from dwcp.wire.operations import Compare, KeyValue, PutRequest, RangeRequest, RangeResponse
+from dwcp.txn import Get, Key, Put
+from dwcp.wire.operations import KeyValue
 from dwcp_torture.documents import Author, lost_edits
 from dwcp_torture.history import Operation, WatchEvent, stale_reads, watch_faults
 
@@ -196,18 +197,15 @@ async def _put(client: Client, call: Operation) -> Operation:
 async def _swap(client: Client, call: Operation) -> Operation:
     assert call.value is not None, "a swap has a value"
     assert call.expected is not None, "a swap has an expected value"
-    key = call.key.encode()
     done = await client.txn(
-        [Compare(key, "VALUE", value=call.expected.encode())],
-        [PutRequest(key, call.value.encode())],
-        [RangeRequest(key)],
+        when=[Key(call.key).value == call.expected],
+        then=[Put(call.key, call.value)],
+        otherwise=[Get(call.key)],
         timeout_ms=OPERATION_MS_MAX,
     )
     if done.succeeded:
         return msgspec.structs.replace(call, revision=done.revision)
-    (instead,) = done.responses
-    assert isinstance(instead, RangeResponse), "a range is answered by a range"
-    return _with_value_read(msgspec.structs.replace(call, kind="failed-swap"), instead.kvs)
+    return _with_value_read(msgspec.structs.replace(call, kind="failed-swap"), done.kvs)
 
 
 def _with_value_read(call: Operation, kvs: Sequence[KeyValue]) -> Operation:
@@ -319,7 +317,7 @@ class RoundWatch:
 
     async def _watch(self, until_s: float) -> None:
         async with self._client.watch(
-            PREFIX, prefix_end(PREFIX), start_revision=self._revision + 1, progress=True
+            prefix=PREFIX, start_revision=self._revision + 1, progress=True
         ) as watch:
             while time.monotonic() < until_s:
                 try:
@@ -447,7 +445,7 @@ class Load:
         """Delete a round's keys and compact its history, unless the cluster is busy with faults."""
         client = self._clients[0]
         with suppress(errors.NotExecuted, errors.Indeterminate):
-            await client.delete(prefix, prefix_end(prefix), timeout_ms=OPERATION_MS_MAX)
+            await client.delete(prefix=prefix, timeout_ms=OPERATION_MS_MAX)
             await client.compact(revision, timeout_ms=OPERATION_MS_MAX)
 
 
