@@ -136,7 +136,7 @@ def client_page() -> Iterator[str]:
 
 def _heading(name: str) -> str:
     is_method = name.islower() and name not in dwcp.__all__
-    return f"Client.{name}" if is_method else name.rpartition(".")[2]
+    return f"Client.{name}" if is_method else name.removeprefix("wire.")
 
 
 def _link(text: str, heading: str) -> str:
@@ -145,7 +145,7 @@ def _link(text: str, heading: str) -> str:
 
 def _links(names: str) -> str:
     return ", ".join(
-        _link(f"`{name.rpartition('.')[2]}`", _heading(name)) for name in names.split()
+        _link(f"`{name.removeprefix('wire.')}`", _heading(name)) for name in names.split()
     )
 
 
@@ -215,6 +215,7 @@ def _parameters(function: Any) -> list[str]:
             parameters.append("*")
         if one.name != "self":
             default = "" if one.default is one.empty else f" = {one.default!r}"
+            default = " = bytes(32)" if one.default == bytes(32) else default
             star = "*" if one.kind is one.VAR_POSITIONAL else ""
             annotation = re.sub(
                 r"Annotated\[(.+), Meta\(.*\)\]", r"\1", str(written.get(one.name, one.annotation))

@@ -248,6 +248,7 @@ class Client(AdminCalls):
             A `Doc`.
 
         Raises:
+            Refused: If the name is empty or too long.
             ClientClosed: If the client is not running.
             DocumentFileError: If the client's document file cannot be used, for example because
                 another process has it open.

@@ -26,6 +26,8 @@ async def test_a_prefix_selects_exactly_its_keys(client: Client) -> None:
     for wrong in ({}, {"key": "a", "prefix": "a"}, {"range_end": "z", "prefix": "a"}):
         with pytest.raises(TypeError, match="either a key or a prefix"):
             await client.delete(**wrong)
+    with pytest.raises(TypeError, match="or a prefix"):
+        client.scan("a/")
 
 
 async def test_a_scan_reads_all_pages_at_one_revision(client: Client) -> None:

@@ -177,7 +177,7 @@ class Calls:
         """Iterate over any number of keys, in ascending order. All come from one revision.
 
         Args:
-            key: The first key.
+            key: The first key. It requires `range_end`.
             range_end: The first key after the range, as in `range`.
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
@@ -201,6 +201,8 @@ class Calls:
             b'users/ann' b'active'
             b'users/bob' b'active'
         """
+        if key is not None and not range_end:  # it would read one key, and look like an empty range
+            raise TypeError('give either a key and range_end, or a prefix, such as prefix="users/"')
         span = key_range(key, range_end, prefix)
         request = RangeRequest(
             *span, revision=revision, keys_only=keys_only, serializable=serializable

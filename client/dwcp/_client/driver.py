@@ -179,6 +179,9 @@ class Driver:
 
         if not self._running:
             raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
+            problem = "a document's name must be valid Unicode of 1 to 256 characters"
+            raise errors.Refused(Code.INVALID_ARGUMENT, problem)
         if self._documents is None:
             self._documents = Documents(self._hooks(), self._document_file, self._via)
         self._documents.open(name)

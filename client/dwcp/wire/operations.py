@@ -321,7 +321,16 @@ Operation = KeyOperation | OpenSession | CloseSession | Command | ModeSetRequest
 
 
 class KeyValue(Struct, frozen=True, array_like=True):
-    """One version of a key, like etcd's mvccpb.KeyValue."""
+    """One version of a key, like etcd's mvccpb.KeyValue.
+
+    Attributes:
+        key: The key.
+        create_revision: The revision that created the key.
+        mod_revision: The revision that wrote this version.
+        version: How often the key was written since it was created, starting at 1.
+        value: The value. Use `value.decode()` to get a string.
+        lease: The ID of the key's lease, or 0.
+    """
 
     key: bytes
     create_revision: Int64
