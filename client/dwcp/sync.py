@@ -41,10 +41,10 @@ class SyncEvent(Twin, of=asyncio.Event):
 
     is_set = plain(asyncio.Event.is_set)
 
-    def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the signal is set, for at most `timeout` seconds. Returns whether it is."""
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Wait until the signal is set, for at most `timeout_s`. Returns whether it is set."""
         with suppress(TimeoutError):
-            self._thread.run(lambda: asyncio.wait_for(self._inner.wait(), timeout))
+            self._thread.run(lambda: asyncio.wait_for(self._inner.wait(), timeout_s))
         return self.is_set()
 
 
@@ -128,7 +128,7 @@ class SyncClient(Twin, of=Client):
     It has all methods and properties of `Client`, with the same parameters and errors. So have the
     objects that it returns. Leave out `await` and `async`. Their classes are in `dwcp.sync`, and
     are named like the originals: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as
-    `lease.lost` has `is_set()` and `wait(timeout)`, like a `threading.Event`.
+    `lease.lost` has `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
     It runs a `Client` on a thread of its own, which pauses inside `with doc.edit()`. Keep that
     block short. A call inside it that needs the cluster raises `RuntimeError`.
