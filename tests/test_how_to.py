@@ -147,6 +147,9 @@ def test_the_backup_guide_works(here: Path) -> None:
         assert page.own["5d41..."] in page.run("dwcp backup verify")
         page.save("restored.yaml", "bootstrap:")
         page.serve("dwcp up -f restored.yaml", ready="Available. Try")
+        assert page.sh("dwcp get a --data second").split() == ["a", "1"]
+        page.callback(page.sh, "dwcp down --data restored")
+        page.run("dwcp backup restore")
         assert page.sh("dwcp get a --data restored").split() == ["a", "1"]
 
 

@@ -1,4 +1,4 @@
-"""`dwcp backup`: take backups, verify them, and serve one to the members of a new cluster."""
+"""`dwcp backup`: take backups, verify them, and restore a cluster from one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from typing import Final
 import click
 
 from dwcp.errors import BadCluster
+from dwcp_cli.cluster.lifecycle import up
 from dwcp_cli.common.exit_codes import (
+    EXIT_BAD_INPUT,
     EXIT_NO_ANSWER,
     EXIT_NO_CLUSTER,
     EXIT_REFUSED,
@@ -25,8 +27,9 @@ from dwcp_cli.common.exit_codes import (
     fail,
     print_error,
 )
-from dwcp_cli.common.options import data_option, timeout_option
-from dwcp_cli.common.output import RESULT, row_text, show, warn
+from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
+from dwcp_cli.common.output import RESULT, row_text, say, show, warn
+from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import Address
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.backups import encryption
@@ -72,7 +75,7 @@ _at = click.option(
 
 @click.group()
 def backup() -> None:
-    """Take backups and check them.
+    """Take, check and restore backups.
 
     A LOCATION is a directory or s3://BUCKET/PREFIX. A SOURCE is a location, or one backup in it.
     For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
@@ -273,6 +276,54 @@ def export(
     _show(verified.row(str(file), file.stat().st_size))
 
 
+@backup.command(params=[one for one in up.params if one.name in ("gateway_port", "timeout_s")])
+@click.argument("source")
+@click.option(
+    "--to",
+    "new_dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    metavar="DIR",
+    help="A new directory, for the restored cluster.",
+)
+@click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
+@_at
+@data_option(help="The old cluster's or a client's directory, instead of --genesis.")
+@_genesis_hash
+@_key_file
+@RESULT
+def restore(
+    source: str,
+    new_dir: Path,
+    file: Path | None,
+    at: datetime | None,
+    data_dir: Path,
+    genesis: bytes | None,
+    key_file: Path | None,
+    **start: object,
+) -> None:
+    """Check SOURCE, and start a new local cluster from it, in the background.
+
+    Without -f, the cluster gets the old one's name, number of members, trust, mode, clients and
+    quota. Its other settings are the defaults. It has new keys, and the old cluster is not changed.
+    """
+    from dwcp_operator.backups.local_restore import prepare_restore
+    from dwcp_operator.resource.manifest import ManifestError, load_manifest
+
+    with exit_on(EXIT_BAD_INPUT, ManifestError):
+        wanted = None if file is None else load_manifest(file)
+    genesis = genesis or _genesis_hash_in(data_dir)
+    with exit_on(EXIT_REFUSED, BackupError, OSError), progress("checking the backup"):
+        key = encryption.read_key(key_file)
+        verified = prepare_restore(source, key, genesis, at, new_dir, wanted)
+    when = time_text(verified.wall_ms / 1000)
+    say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
+    if verified.warning:
+        warn(verified.warning)
+    manifest = new_dir / "manifest.yaml"
+    click.get_current_context().invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
+
+
 @backup.command()
 @click.argument("source")
 @click.option("--genesis", type=_Hash(), metavar="HASH", required=True)
@@ -335,6 +386,12 @@ def read_volume_(volume: Path, result: Path | None) -> None:
 
 
 def _genesis_hash_in(data_dir: Path) -> bytes:
+    source = click.get_current_context().get_parameter_source("data_dir")
+    if source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
+        raise click.UsageError(
+            "name the cluster whose backup you trust: give its hash with --genesis, as it was "
+            "printed when the backup was taken, or its directory with --data"
+        )
     with exit_on_admin_errors():
         return load_genesis(data_dir).record.hash()
 

@@ -38,7 +38,7 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Batch
-from dwcp.wire.records import Origin
+from dwcp.wire.records import EpochRecord, Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
 from dwcp_operator.backups.errors import BackupError
@@ -64,6 +64,7 @@ class Verified:
     """
 
     origin: Origin
+    record: EpochRecord
     revision: int
     records: int
     wall_ms: int
@@ -175,6 +176,7 @@ class Replay:
         assert importer.origin is not None, "a whole backup was read"
         return Verified(
             importer.origin,
+            importer.record(importer.origin.epoch),
             importer.revision,
             importer.count,
             importer.wall_ms,

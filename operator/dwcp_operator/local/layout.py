@@ -283,6 +283,7 @@ def _check_unused(path: Path) -> None:
         "supervisor.lock",
         "manifest.yaml",
         "backup-path",
+        "restored.dwcpbackup",
         "origin.msgpack",
         "admin.key",
         "client.key",

@@ -38,8 +38,8 @@ _MAIN = "from dwcp_cli import main; main()"
 
 
 def dwcp(*words: object, code: int = 0) -> str:
-    """Run a command. A new process is slow, so only `up` and a custom state machine get one."""
-    if words[0] != "up" and "DWCP_MACHINE" not in os.environ:
+    """Run a command. A new process is slow, so only starts and custom state machines get one."""
+    if not {"up", "restore"} & {*words[:2]} and "DWCP_MACHINE" not in os.environ:
         result = CliRunner().invoke(group.dwcp, list(map(str, words)), catch_exceptions=False)
         assert result.exit_code == code, (words, result.output)
         return result.stdout + result.stderr
@@ -84,10 +84,12 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "which is a quorum" in output
         dwcp("down", "--data", old)
 
-        source = {"file": str(backup), "genesisHash": row["genesis"]}
-        file = manifest(tmp_path / "second.yaml", bootstrap={"backup": source})
-        port = free_port()
-        dwcp("up", "--detach", "-f", file, "--data", new, "--gateway", port)
+        file, port = manifest(tmp_path / "second.yaml"), free_port()
+        restore = ("backup", "restore", backup, "-f", file, "--gateway", port, "--to")
+        assert "not to 0000" in dwcp(*restore, new, "--genesis", "0" * 64, code=1)
+        assert not new.exists()
+        assert "is not empty" in dwcp(*restore, old, "--data", old, code=1)
+        assert "Restoring revision 2" in dwcp(*restore, new, "--data", old)
         assert "value7" in dwcp("get", "--data", new, "key7")
         dwcp("put", "--data", new, "after", "restore")
         dwcp("doc", "edit", "notes", "--append", "body= and more", "--data", new)
