@@ -25,7 +25,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
-from dwcp_cli.common.options import data_option
+from dwcp_cli.common.options import ANY_DIRECTORY, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
@@ -400,24 +400,22 @@ def _open_layout(data_dir: Path) -> Layout:
 
 
 @click.command()
-@_data_option
+@ANY_DIRECTORY
 @OUTPUT
 @WATCH
 def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """Show the cluster and every member.
 
     Term, leader and mode are shown if f+1 members' signed reports agree on them. The supervisor
-    asks the members all the time. If it doesn't run, this command asks them itself.
+    asks the members all the time. If it doesn't run, this command asks them itself. It also does
+    so if DIR is a client's directory, on any machine that reaches the members.
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
     """
-    from dwcp_operator.diagnostics.status import local_status
+    from dwcp_operator.diagnostics.status import status_reader
 
-    def read() -> dict[str, Any]:
-        with exit_on_admin_errors():
-            return local_status(data_dir)
-
-    show_status(read, output, watch=watch)
+    with exit_on_admin_errors():
+        show_status(status_reader(data_dir), output, watch=watch)
 
 
 def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:
@@ -434,7 +432,9 @@ def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool)
     else:
         click.echo(serialize(tree, output, indent=2))
     if not is_available(tree):
-        fail(EXIT_REFUSED, "the cluster is not available: see its conditions")
+        is_unknown = tree.get("summary") == "Unknown"
+        verdict = "may not be" if is_unknown else "is not"
+        fail(EXIT_REFUSED, f"the cluster {verdict} available: see its conditions")
 
 
 def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
@@ -479,6 +479,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]
     click.echo(table(None, rows), nl=bool(rows))
+    if tree.get("seenByClient"):
+        click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
 
 
 def _describe_term_reasons(tree: Mapping[str, Any]) -> str:
@@ -514,6 +516,5 @@ def _describe_switch(last: Mapping[str, Any]) -> str:
 
 
 def _members_table(members: Sequence[Mapping[str, Any]]) -> str:
-    return table(
-        [*_COLUMNS], ([member.get(key) for key in _COLUMNS.values()] for member in members)
-    )
+    columns = {k: v for k, v in _COLUMNS.items() if v != "pid" or any(m.get(v) for m in members)}
+    return table([*columns], ([member.get(key) for key in columns.values()] for member in members))

@@ -21,6 +21,9 @@ _directory: Final = partial(
 )
 data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the option's decorator. Keyword arguments override these settings."""
+ANY_DIRECTORY: Final = data_option(
+    type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
+)
 SOURCE: Final = _directory("--data", "source")
 """The same option, for commands to which `kubectl dwcp` passes a cluster instead."""
 

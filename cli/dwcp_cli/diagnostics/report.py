@@ -9,9 +9,9 @@ from typing import Final
 import click
 
 from dwcp_cli import DWCP
-from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, exit_on_admin_errors
 from dwcp_cli.common.interrupt import uninterrupted
-from dwcp_cli.common.options import data_option
+from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import RESULT, show
 from dwcp_cli.common.progress import progress
 
@@ -24,24 +24,26 @@ TARGET: Final = click.option(
 
 
 @click.command()
-@data_option()
+@ANY_DIRECTORY
 @TARGET
 @RESULT
 def report(data_dir: Path, target: Path | None) -> None:
     """Collect status, events, logs and versions in one archive for a bug report.
 
-    Secrets are removed. The archive lists its contents in README.txt.
+    Secrets are removed. The archive lists its contents in README.txt. With a client's directory, it
+    has each member's report instead of logs and events.
     """
-    from dwcp._client.directory import no_cluster
-    from dwcp_operator.diagnostics.report import local_files, output_of
+    from dwcp_operator.admin.directory import load_genesis
+    from dwcp_operator.diagnostics.report import client_files, local_files, output_of
 
-    if not (data_dir / "cluster.json").exists():
-        fail(EXIT_NO_CLUSTER, no_cluster(data_dir))
-    with progress("collecting"):
+    is_local = (data_dir / "cluster.json").exists()
+    with exit_on_admin_errors(), progress("collecting"):
+        if not is_local:
+            load_genesis(data_dir)
         files = {
             "status.json": output_of(*DWCP, "status", "-o", "json", "--data", str(data_dir)),
             "links.txt": output_of(*DWCP, "links", "--data", str(data_dir)),
-            **dict(local_files(data_dir)),
+            **dict(local_files(data_dir) if is_local else client_files(data_dir)),
         }
     save_report(target, files)
 

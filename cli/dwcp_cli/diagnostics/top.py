@@ -1,9 +1,10 @@
-"""`dwcp top`: a local cluster's members, speed and events, live in the terminal."""
+"""`dwcp top`: a cluster's members, speed and events, live in the terminal."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,13 +19,13 @@ from textual.css.query import NoMatches
 from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
-from dwcp._client.directory import no_cluster
 from dwcp_cli import DWCP
-from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, fail
-from dwcp_cli.common.options import data_option
+from dwcp_cli.common.exit_codes import exit_on_admin_errors
+from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import cell_text
+from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.diagnostics.speed import Speed, ask_speed
-from dwcp_operator.diagnostics.status import saved_status
+from dwcp_operator.diagnostics.status import is_clients_directory, status_reader
 
 REFRESH_S: Final = 1.0
 RATES_KEPT: Final = 120
@@ -40,16 +41,18 @@ PROBLEMS: Final = (
 
 
 @click.command()
-@data_option()
+@ANY_DIRECTORY
 def top(data_dir: Path) -> None:
-    """Watch members, speed and events of a local cluster.
+    """Watch members, speed and events of a cluster.
 
-    On Kubernetes, use `kubectl dwcp top`.
+    With a client's directory, it asks the members, and offers no actions. On Kubernetes, you can
+    also use `kubectl dwcp top`.
     """
-    if not (data_dir / "status.json").exists():
-        fail(EXIT_NO_CLUSTER, no_cluster(data_dir))
+    with exit_on_admin_errors():
+        source = (ClientSource if is_clients_directory(data_dir) else LocalSource)(data_dir)
+        source.status()
     require_terminal("dwcp status --watch")
-    Top(LocalSource(data_dir)).run()
+    Top(source).run()
 
 
 def require_terminal(instead: str) -> None:
@@ -84,7 +87,7 @@ class LocalSource:
     """A local cluster's directory. Actions run the same commands that a user would type."""
 
     program = "dwcp"
-    actions = (
+    actions: Sequence[tuple[str, str, str]] = (
         ("r", "restart", "Restart members"),
         ("a", "admin force-mode release", "Mode: automatic"),
         ("d", "admin force-mode Datacenter", "Mode: Datacenter"),
@@ -94,10 +97,19 @@ class LocalSource:
     def __init__(self, data: Path) -> None:
         self._data = data
         self._read_bytes = 0
+        self._read_status = status_reader(data)
+        self._status: dict[str, Any] = {}
 
     def status(self) -> dict[str, Any]:
-        """The status that the supervisor wrote last."""
-        return saved_status(self._data)
+        """What `dwcp status` shows. Only the first call raises AdminError."""
+        try:
+            self._status = self._read_status()
+        except AdminError as error:
+            if not self._status:
+                raise
+            names = {key: self._status[key] for key in ("namespace", "cluster")}
+            self._status = names | {"summary": str(error), "members": []}
+        return self._status
 
     def reachable(self, endpoint: str) -> str:
         """The endpoint itself."""
@@ -121,6 +133,21 @@ class LocalSource:
         out, _ = await process.communicate()
         lines = out.decode(errors="replace").strip().splitlines() or ["done"]
         return process.returncode == 0, lines[-1]
+
+
+class ClientSource(LocalSource):
+    """A client's directory. It has neither the supervisor's events nor the right to act."""
+
+    actions = ()
+    _shown = ""
+
+    def new_events(self) -> list[str]:
+        """A line if the health, the epoch or the leader has changed."""
+        keys = ("epoch", "term", "leader")
+        parts = (f"{key} {self._status[key]}" for key in keys if self._status.get(key) is not None)
+        before, self._shown = self._shown, ", ".join([self._status["summary"], *parts])
+        first = [] if before else ["A client sees no events. These are the changes of the status:"]
+        return [] if before == self._shown else [*first, f"{time.strftime('%X')}  {self._shown}"]
 
 
 class Top(App[None]):
@@ -149,7 +176,7 @@ class Top(App[None]):
         """The widgets, from top to bottom."""
         yield Static(id="summary")
         yield DataTable[str | Text](id="members", show_cursor=False)
-        yield Static("writes/s: waiting for the leader", id="speed")
+        yield Static("writes/s: measuring", id="speed")
         yield Sparkline(id="rates")
         yield RichLog(id="events", max_lines=EVENTS_SHOWN, wrap=True)
         yield Footer()
@@ -161,7 +188,7 @@ class Top(App[None]):
         self.set_interval(REFRESH_S, self.update_view)
 
     async def update_view(self) -> None:
-        """Show the current status, and what the leader says now."""
+        """Show the current status, and the speed that the members report."""
         status = await asyncio.to_thread(self._source.status)
         with suppress(NoMatches):  # the user has quit meanwhile
             self._show_status(status)
@@ -177,8 +204,8 @@ class Top(App[None]):
             (f"{status['namespace']}/{status['cluster']}", "bold"),
             f"  {cell_text(status.get('summary') or '')}\n"
             f"{cell_text(status.get('modeReason') or '')}\n"
-            f"epoch {status.get('epoch')}, term {status.get('term')}, led by "
-            f"{status.get('leader') or 'nobody'}\n{cell_text('; '.join(problems))}",
+            f"epoch {cell_text(status.get('epoch'))}, term {cell_text(status.get('term'))}, "
+            f"leader {cell_text(status.get('leader'))}\n{cell_text('; '.join(problems))}",
         )
         self.query_one("#summary", Static).update(summary)
         table = self.query_one("#members", DataTable)
@@ -193,9 +220,11 @@ class Top(App[None]):
             written = max(0, speed.revision - self._last.revision)
             self._rates.append(written / (speed.at_s - self._last.at_s))
             commit = "-" if speed.commit_ms is None else f"{speed.commit_ms:.1f} ms"
-            text = f"writes/s: {self._rates[-1]:,.0f}    a commit takes {commit}"
+            text = f"writes/s: {self._rates[-1]:,.0f}    the leader reports {commit} for a commit"
             self.query_one("#speed", Static).update(text)
             self.query_one("#rates", Sparkline).data = list(self._rates)
+        elif speed is None:
+            self.query_one("#speed", Static).update("writes/s: unknown")
         self._last = speed
 
     async def action_command(self, words: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import io
 import json
@@ -51,6 +52,14 @@ def local_files(data: Path) -> Iterator[tuple[str, str]]:
     yield "events.txt", (data / "supervisor.log").read_text()
     logs = {path.stem: _end_of(path) for path in sorted((data / "logs").glob("*.log"))}
     yield "members.log", merge_logs(logs)
+
+
+def client_files(directory: Path) -> Iterator[tuple[str, str]]:
+    """The name and text of each file that a client can collect. Raises AdminError."""
+    from dwcp_operator.diagnostics.client_view import ClientView
+
+    yield "members.json", json.dumps(asyncio.run(ClientView(directory).reports()))
+    yield "missing.txt", "A client made this report. It cannot read logs, events or the manifest.\n"
 
 
 def kubernetes_files(

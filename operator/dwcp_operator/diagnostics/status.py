@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +24,21 @@ KUBERNETES_AGE_S_MAX: Final = 300
 def is_available(status: dict[str, Any]) -> bool:
     """True if a status says that the cluster accepts writes."""
     return any(c["type"] == "Available" and c["status"] == "True" for c in status["conditions"])
+
+
+def is_clients_directory(data_dir: Path) -> bool:
+    """True for a directory that names a cluster, but is not the one in which it runs."""
+    return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
+
+
+def status_reader(data_dir: Path) -> Callable[[], dict[str, Any]]:
+    """A function that reads the status, from either kind of directory. Both raise AdminError."""
+    if not is_clients_directory(data_dir):
+        return lambda: local_status(data_dir)
+    from dwcp_operator.diagnostics.client_view import ClientView
+
+    view = ClientView(data_dir)
+    return lambda: asyncio.run(view.status())
 
 
 def local_status(data_dir: Path) -> dict[str, Any]:
@@ -44,12 +60,6 @@ def local_status(data_dir: Path) -> dict[str, Any]:
         raise AdminError(str(error)) from None
 
 
-def saved_status(data_dir: Path) -> dict[str, Any]:
-    """The status that a supervisor wrote last. Raises OSError, ValueError."""
-    status: dict[str, Any] = json.loads((data_dir / "status.json").read_bytes())
-    return status
-
-
 def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     """The saved status. None if no supervisor runs, or if it has just started or hangs.
 
@@ -58,7 +68,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     """
     try:
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
-        status = saved_status(data_dir)
+        status: dict[str, Any] = json.loads((data_dir / "status.json").read_bytes())
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
     except (OSError, ValueError):
         return None

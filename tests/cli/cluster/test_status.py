@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
+import tarfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import aiohttp
 import pytest
 
 from dwcp import Client
 from dwcp.wire.operations import AlarmRequest
+from dwcp_cli.diagnostics.top import ClientSource
 from dwcp_operator.cluster import observer, request_check
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
@@ -49,6 +53,21 @@ def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -
         assert "not available" in shared.refused("status")
     wait_for_reason(shared, "RequestsSucceed")
     assert "requests get through" in shared.here("status")
+
+
+@pytest.mark.slow
+def test_a_client_sees_the_status_and_collects_a_report(shared: Local, tmp_path: Path) -> None:
+    wait_for_reason(shared, "RequestsSucceed")
+    client = Local(tmp_path / "client")
+    shared.here("admin client export", "default", str(client.root))
+    client.wait("available", lambda: client.condition("Available")["status"] == "True")
+    assert client.names() == shared.names()
+    source = ClientSource(client.root)
+    assert source.status()["summary"] in source.new_events()[-1]
+    client.here("report", "--to", str(tmp_path / "r.tar.gz"))
+    with tarfile.open(tmp_path / "r.tar.gz") as archive:
+        reports = json.load(archive.extractfile("dwcp-report/members.json"))
+    assert list(reports) == shared.names()
 
 
 async def test_a_check_fails_if_its_request_does_not_get_through(

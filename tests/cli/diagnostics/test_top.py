@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -31,10 +31,15 @@ STATUS = {
 }
 
 
+class Showing(LocalSource):
+    def __init__(self, data: Path, status: dict[str, Any]) -> None:
+        super().__init__(data)
+        self._read_status = lambda: status
+
+
 async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
-    (tmp_path / "status.json").write_text(json.dumps(STATUS))
     (tmp_path / "supervisor.log").write_text("demo-1 stopped\n")
-    app = Top(LocalSource(tmp_path))
+    app = Top(Showing(tmp_path, STATUS))
     async with app.run_test() as pilot:
         summary = str(app.query_one("#summary", Static).render())
         for words in ("default/demo", "1 member down", "0.4 ms", "not ready: demo-1"):
@@ -53,9 +58,8 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
     liar = {"name": "demo-0", "illness": "[/x]\x1b[2J"}
     condition = {"type": "Degraded", "status": "True", "message": "demo-0: [/x]"}
     status = STATUS | {"members": [liar], "conditions": [condition]}
-    (tmp_path / "status.json").write_text(json.dumps(status))
     (tmp_path / "supervisor.log").touch()
-    app = Top(LocalSource(tmp_path))
+    app = Top(Showing(tmp_path, status))
     async with app.run_test() as pilot:
         await pilot.pause()
         assert "demo-0: [/x]" in str(app.query_one("#summary", Static).render())
@@ -67,9 +71,8 @@ async def test_a_status_that_the_operator_no_longer_updates_is_not_healthy(tmp_p
     conditions = [{"type": "Available", "status": "True", "message": ""}]
     old = {"summary": "Healthy", "members": members, "conditions": conditions}
     status = resource_status({"metadata": {"name": "demo", "namespace": "shop"}, "status": old})
-    (tmp_path / "status.json").write_text(json.dumps(status))
     (tmp_path / "supervisor.log").touch()
-    app = Top(LocalSource(tmp_path))
+    app = Top(Showing(tmp_path, status))
     async with app.run_test():
         summary = str(app.query_one("#summary", Static).render())
     assert "Healthy" not in summary
@@ -95,6 +98,22 @@ async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes
         status = {"leader": "demo-0", "members": [{"name": "demo-0", "endpoint": endpoint}]}
         assert await ask_speed(status, str) is None
     assert len(requests) == 1
+
+
+@pytest.mark.parametrize("claimed", [0, 10**15])
+async def test_a_lying_leader_cannot_change_the_speed(claimed: int) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        is_liar = b"GET /0/" in await reader.readuntil(b"\r\n\r\n")
+        with closing(writer):
+            body = b'{"name": "", "revision": %d}' % (claimed if is_liar else 7)
+            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        members = [{"name": str(n), "endpoint": f"{url}/{n}"} for n in range(4)]
+        speed = await ask_speed({"leader": "0", "members": members}, str)
+    assert speed is not None
+    assert speed.revision == 7
 
 
 def test_without_a_cluster_the_error_says_what_to_do(tmp_path: Path) -> None:

@@ -1,0 +1,215 @@
+"""A cluster's status for someone who has only a client's directory.
+
+The members sign their reports, and the operator's rules decide what f+1 of them agree on. A client
+sees no processes and no manifest, and cannot tell a stopped member from a broken link to it. The
+status leaves out what depends on those, or calls it unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from dwcp import errors
+from dwcp._client.directory import read_directory, verified_genesis
+from dwcp._net.fetch_records import http_session
+from dwcp.client import client_of
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import EpochRecord, Member
+from dwcp_operator.admin.directory import load_trust
+from dwcp_operator.admin.epochs import MODES, fetch_chain
+from dwcp_operator.admin.errors import NoAnswerError, NoClusterError
+from dwcp_operator.cluster.observer import utc_now
+from dwcp_operator.cluster.probe import MESSAGE_CHARS_MAX, Probe, ProbeError
+from dwcp_operator.cluster.request_check import REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
+from dwcp_operator.plan.observation import (
+    Desired,
+    GenesisHeld,
+    MemberObserved,
+    ModeRule,
+    Observed,
+    Report,
+    RequestResult,
+)
+from dwcp_operator.plan.quorum import quorum
+from dwcp_operator.status.cluster_status import cluster_status
+from dwcp_operator.status.conditions import Reason, Situation, situation
+
+CHECK_EVERY_S: Final = 10.0
+"""How long a request that got through counts. Each one opens a session and adds log entries."""
+_KNOWN_CONDITIONS: Final = ("Available", "Degraded", "QuorumAtRisk", "ByzantineFault", "StoreFull")
+_UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access", "modeChanges")
+
+
+class ClientView:
+    """Asks the members of the cluster that a client's directory names. Raises NoClusterError."""
+
+    def __init__(self, directory: Path) -> None:
+        try:
+            self._files = read_directory(directory)
+            self._genesis = verified_genesis(self._files.genesis)
+        except errors.BadCluster as error:
+            raise NoClusterError(str(error)) from None
+        self._trust = load_trust(directory)
+        self._chain = RecordChain(self._genesis, Ed25519Verifier())
+        self._chain.extend(self._files.records)
+        self._checked_until_s = 0.0
+
+    async def status(self) -> dict[str, Any]:
+        """The current status, in the shape of `dwcp status -o json`."""
+        async with http_session() as http:
+            record = await self._newest_record(http)
+
+            async def ask(member: Member) -> Report | str:
+                probe = Probe(http, member.name, member.client)
+                try:
+                    report = await probe.report(self._genesis, utc_now(), record)
+                except ProbeError as error:
+                    return str(error)[:MESSAGE_CHARS_MAX]
+                return report or f"{member.name} is starting"
+
+            answers = await asyncio.gather(*map(ask, record.members))
+        by_name = {m.name: answer for m, answer in zip(record.members, answers, strict=True)}
+        seen = situation_of(self._genesis, record, by_name, None)
+        request = await self._check(record) if len(seen.good) >= quorum(seen.n) else None
+        return status_of(self._genesis, record, by_name, request)
+
+    async def reports(self) -> dict[str, Any]:
+        """Each member's own verified report as JSON, or the reason why there is none."""
+        async with http_session() as http:
+
+            async def ask(member: Member) -> tuple[str, Any]:
+                probe = Probe(http, member.name, member.client)
+                try:
+                    report = await probe.status(self._genesis, member.identity)
+                except ProbeError as error:
+                    return member.name, str(error)[:MESSAGE_CHARS_MAX]
+                return member.name, msgspec.to_builtins(report)
+
+            record = await self._newest_record(http)
+            return dict(await asyncio.gather(*map(ask, record.members)))
+
+    async def _newest_record(self, http: aiohttp.ClientSession) -> EpochRecord:
+        known = self._chain.shortest()
+        with suppress(NoAnswerError):  # the status then says that no member answers
+            self._chain = await fetch_chain(http, self._genesis, known, self._trust, lambda _: None)
+        return self._chain.current
+
+    async def _check(self, record: EpochRecord) -> RequestResult:
+        """Send a request through the log. It changes no key."""
+        if time.monotonic() < self._checked_until_s:
+            return RequestResult()
+        timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * record.parameters.request_timeout_ms)
+        files = msgspec.structs.replace(self._files, records=tuple(self._chain.shortest()))
+        try:
+            async with client_of(files, deadline_ms=timeout_ms) as client:
+                await client.store_status()
+        except errors.DWCPError as error:
+            # A revoked key says nothing about the cluster.
+            is_ours = isinstance(error, errors.BadCluster | errors.Refused)
+            return RequestResult(str(error), was_sent=not is_ours)
+        self._checked_until_s = time.monotonic() + CHECK_EVERY_S
+        return RequestResult()
+
+
+def situation_of(
+    genesis: EpochRecord,
+    record: EpochRecord,
+    answers: Mapping[str, Report | str],
+    request: RequestResult | None,
+) -> Situation:
+    """The inputs of the conditions. A text in `answers` says why a member gave no report."""
+    members = tuple(
+        MemberObserved(
+            name=member.name,
+            running=True,
+            endpoint=member.client,
+            report=answer if isinstance(answer := answers[member.name], Report) else None,
+        )
+        for member in record.members
+    )
+    policy = record.parameters.modes
+    rule = ModeRule(
+        fixed=None if policy.detect else policy.first,
+        forced=next((mode for mode, protocol in MODES.items() if protocol == record.forced), None),
+        near_ms=policy.rtt_low_us // 1000,
+        far_ms=policy.rtt_high_us // 1000,
+    )
+    desired = Desired(record.cluster, tuple(member.name for member in members), mode=rule)
+    held = GenesisHeld(genesis.hash(), {}, frozenset(), published=True)
+    return situation(desired, Observed(genesis=held, members=members, request=request), ())
+
+
+def status_of(
+    genesis: EpochRecord,
+    record: EpochRecord,
+    answers: Mapping[str, Report | str],
+    request: RequestResult | None,
+) -> dict[str, Any]:
+    """The status that follows from the members' answers, and from the result of one request."""
+    seen = situation_of(genesis, record, answers, request)
+    status = cluster_status(
+        seen, generation=0, cluster_id=genesis.cluster_id.hex(), before=None, now=utc_now()
+    )
+    silent = {name: answer for name, answer in answers.items() if isinstance(answer, str)}
+    doubts = _doubts(seen, silent, request)
+    known = {k: v for k, v in status.manifest().items() if k not in _UNKNOWN_FIELDS}
+    unknown = {"role": "unknown", "ready": None}
+    summary = status.summary
+    if "Available" in doubts:
+        summary = "Unknown"
+    elif silent and summary.endswith(" down"):
+        summary = f"{seen.n - len(silent)} of {seen.n} members answer"
+    return {
+        "cluster": record.cluster,
+        "namespace": record.namespace,
+        **{key: known.get(key) for key in ("mode", "epoch", "term", "leader")},
+        **known,
+        "summary": summary,
+        "seenByClient": True,
+        "members": [
+            member.model_dump(mode="json", by_alias=True)
+            | {"pid": None}
+            | (unknown if member.name in silent else {})
+            for member in status.members
+        ],
+        "conditions": [
+            {key: getattr(one, key) for key in ("type", "status", "reason", "message")}
+            | doubts.get(one.type, {})
+            for one in status.conditions
+            if one.type in _KNOWN_CONDITIONS
+        ],
+    }
+
+
+def _doubts(
+    seen: Situation, silent: Mapping[str, str], request: RequestResult | None
+) -> dict[str, dict[str, str]]:
+    """What differs in the conditions that a client cannot decide, by their type."""
+    need, votes = quorum(seen.n), f"{len(seen.good)} of {seen.n} members are seen to vote"
+    why = {}
+    could_vote = len(seen.good) + len(silent) >= need or seen.n - len(silent) < need
+    if silent and len(seen.good) <= need and could_vote:
+        maybe = f"{', '.join(silent)} may be down, or not reachable from this machine"
+        why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"
+        if len(seen.good) < need:
+            why["Available"] = why["QuorumAtRisk"]
+    if request is not None and not request.was_sent:
+        why["Available"] = f"{votes}, but this client cannot send a request: {request.problem}"
+    if seen.agreed.epoch is None:
+        why["ByzantineFault"] = "too few members answer"
+    unknown = {"status": "Unknown", "reason": str(Reason.NOT_CHECKED)}
+    changes = {kind: unknown | {"message": message} for kind, message in why.items()}
+    if silent:
+        idle = [f"{m.name} is not ready" for m in seen.observed.members if m.report and not m.ready]
+        causes = [text.partition(": ")[0] for text in silent.values()]
+        changes["Degraded"] = ({} if idle else unknown) | {"message": "; ".join([*idle, *causes])}
+    return changes
