@@ -147,8 +147,8 @@ def errors_page() -> Iterator[str]:
     )
     yield "## Exit codes"
     yield (
-        "`dwcp put`, `get`, `del`, `watch` and `lease` exit with these codes. Other\n"
-        "[commands](cli.md) and [replicas](replica.md) have their own."
+        "`dwcp put`, `get`, `del`, `txn`, `watch`, `compact` and `lease` exit with these codes.\n"
+        "Other [commands](cli.md) and [replicas](replica.md) have their own."
     )
     yield _table(("code", "meaning"), re.findall(r"(\d+):? ([^;.]+)", EXIT_HELP))
 

@@ -44,7 +44,9 @@ SECTIONS: Final[Sections] = {
         "put": Lazy("data.keys:put", "Write a key."),
         "get": Lazy("data.keys:get", "Read a key, or all keys with a prefix."),
         "del": Lazy("data.keys:delete", "Delete a key, or all keys with a prefix."),
+        "txn": Lazy("data.txn:txn", "Check conditions and change keys in one atomic step."),
         "watch": Lazy("data.watch:watch", "Print changes of keys as they happen."),
+        "compact": Lazy("data.keys:compact", "Discard the history before a revision."),
         "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),
         "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
     },
@@ -58,7 +60,7 @@ SECTIONS: Final[Sections] = {
         "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
     },
     "Back up and recover": {
-        "backup": Lazy("cluster.backup:backup", "Create and verify backups."),
+        "backup": Lazy("cluster.backup:backup", "Create, verify and restore backups."),
         "recover": Lazy(
             "cluster.recover:recover", "Recover a cluster that has permanently lost its quorum."
         ),

@@ -19,7 +19,15 @@ EXAMPLES = examples.EXAMPLES | simulator.EXAMPLES
 pytestmark = pytest.mark.lint
 
 FOLDERS = ("backups", "certificates", ".dwcp/members/demo-0")
-FILES = ("anchor.json", "ca.crt", "cluster.yaml", "demo.dwcpbackup", "proofs.json", "sites.yaml")
+FILES = (
+    "anchor.json",
+    "ca.crt",
+    "cluster.yaml",
+    "demo.dwcpbackup",
+    "proofs.json",
+    "sites.yaml",
+    "transfer.txt",
+)
 
 
 def parse(line: str) -> None:

@@ -33,7 +33,7 @@ SLOW: Final = {
 }
 """Packages that take 10 ms to 1 s to import. The others (asyncio, click, msgspec, PyNaCl and
 websockets) take 150 ms together, and every command that talks to a cluster needs them."""
-KEYS: Final = ("put", "get", "del", "watch", "lease", "bench")
+KEYS: Final = ("put", "get", "del", "watch", "txn", "compact", "lease", "bench")
 MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
     "admin": {"aiohttp", "dwcp_operator"},

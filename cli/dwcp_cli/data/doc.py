@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -21,16 +19,18 @@ from dwcp.client import Client
 from dwcp.crdt import BadEdit, BadValue, OutboxFull, Refused, Transaction
 from dwcp.documents.doc import Doc
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError
+from dwcp.results import DocumentList
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import data_option, stacked, timeout_option
-from dwcp_cli.common.output import JSON_RESULT, RESULT, show
+from dwcp_cli.common.output import JSON_RESULT, OUTPUT, RESULT, cell_text, show, warn
+from dwcp_cli.data.keys import until_the_reader_leaves
 
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
-    "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 6 kept here, and not yet "
-    "confirmed by f+1 members: it is sent again by the next command."
+    "Exit codes: 0 done; 1 refused, or no such document; 2 wrong usage; 3 no cluster in DIR; "
+    "6 kept here, and not yet confirmed by f+1 members: it is sent again by the next command."
 )
 MAY_BE_SAVED: Final = (
     "If the edit was saved, the next command sends it: read the document before you edit again."
@@ -57,6 +57,30 @@ def doc() -> None:
     """Read and edit shared documents. Concurrent and offline edits merge."""
 
 
+@doc.command("list", epilog=EPILOG)
+@click.argument("prefix", default="")
+@options
+@OUTPUT
+def list_(
+    prefix: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...], output: str
+) -> None:
+    """Print the names of the documents that you may read, or of those that start with PREFIX."""
+
+    async def run(client: Client) -> None:
+        names: list[str] = []
+        page = DocumentList((), more=True, after="")
+        while page.more:
+            page = await client.list_documents(
+                prefix, after=page.after, timeout_ms=int(timeout_s * 1000)
+            )
+            names += page.names
+        if names or output != "table":
+            show(names, "\n".join(map(cell_text, names)))
+
+    with until_the_reader_leaves():
+        _with_client(data_dir, timeout_s, via, run, keep=False)
+
+
 @doc.command(epilog=EPILOG)
 @click.argument("name")
 @click.option("--offline", is_flag=True, help="Show the local copy, without connecting.")
@@ -68,10 +92,11 @@ def get(
     """Print document NAME, as f+1 members show it."""
 
     async def run(client: Client) -> None:
-        document = client.doc(name)
         if not offline:
-            await document.synced(int(timeout_s * 1000))
+            document = await _existing(client, name, timeout_s)
             await document.follow_strategies()
+        elif not (document := client.doc(name)).heads:
+            raise LookupError(f"there is no local copy of {name!r}: leave out --offline")
         show(document.view(), indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -139,6 +164,12 @@ def watch(
     """Print document NAME whenever it changes, as one line of JSON, until Ctrl-C."""
 
     async def run(client: Client) -> None:
+        try:
+            await _existing(client, name, min(timeout_s, SYNC_S_MAX))
+        except LookupError as error:
+            warn(f"{error} Waiting for its first edit.")
+        except errors.TimedOut:
+            warn("too few members have answered yet: the first versions may be old")
         left = count
         async for change in client.doc(name).changes():
             show(change.view)
@@ -146,11 +177,8 @@ def watch(
             if left == 0:
                 return
 
-    try:
-        with suppress(KeyboardInterrupt):
-            _with_client(data_dir, timeout_s, via, run, keep=False)
-    except BrokenPipeError:  # the reader closed the pipe
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    with until_the_reader_leaves(), suppress(KeyboardInterrupt):
+        _with_client(data_dir, timeout_s, via, run, keep=False)
 
 
 @doc.command(epilog=EPILOG)
@@ -161,8 +189,7 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
     """Print the conflicts of document NAME: concurrent values that are not resolved yet."""
 
     async def run(client: Client) -> None:
-        document = client.doc(name)
-        await document.synced(int(timeout_s * 1000))
+        document = await _existing(client, name, timeout_s)
         await document.follow_strategies()
         for conflict in document.conflicts():
             values = [
@@ -186,7 +213,7 @@ def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
     """
 
     async def run(client: Client) -> None:
-        report = await client.doc(name).conflict_report()
+        report = await (await _existing(client, name, timeout_s)).conflict_report()
         show(report, indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -222,8 +249,7 @@ def settle(
     decided = _json(value)
 
     async def run(client: Client) -> None:
-        document = client.doc(name)
-        await document.synced(int(timeout_s * 1000))
+        document = await _existing(client, name, timeout_s)
         document.settle(tuple(path.split("/")), decided)
         await _until_safe(document, timeout_s)
 
@@ -248,6 +274,35 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
         {"authorization": read_token.header(), "expires_ms": expires_ms},
         f"Authorization: {read_token.header()}",
     )
+
+
+async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
+    """Open and sync a document. Raises LookupError, with a similar name, if there is none."""
+    from difflib import get_close_matches
+
+    document = client.doc(name)
+    await document.synced(int(timeout_s * 1000))
+    if document.heads:
+        return document
+    names: set[str] = set()
+    with suppress(errors.TimedOut):
+        # If the names fill several pages, look among those that begin like this one.
+        for prefix in ("", name[: len(name) // 2], name):
+            page = await client.list_documents(prefix, timeout_ms=int(SYNC_S_MAX * 1000))
+            names.update(page.names)
+            if not page.more:
+                break
+    if name in names:  # the first members to answer did not have it yet
+        ends_s = time.monotonic() + timeout_s
+        while not document.heads:
+            if time.monotonic() > ends_s:
+                raise errors.TimedOut(f"{name!r} exists, but no member has sent it: try again")
+            await asyncio.sleep(LOCK_RETRY_S)
+        await document.synced(int(timeout_s * 1000))
+        return document
+    similar = get_close_matches(name, names, n=1)
+    hint = f"Did you mean {similar[0]!r}?" if similar else "See `dwcp doc list`."
+    raise LookupError(f"there is no document {name!r}. {hint}")
 
 
 async def _until_safe(document: Doc, timeout_s: float) -> None:

@@ -1,4 +1,4 @@
-"""`dwcp put`, `dwcp get`, `dwcp del`: read and write keys, with the same output as etcdctl."""
+"""`dwcp put`, `get`, `del` and `compact`: read and write keys, as etcdctl does."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import asyncio
 import base64
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
@@ -17,6 +18,7 @@ from dwcp._client.directory import ClientFiles, read_directory
 from dwcp.client import Client, client_of
 from dwcp.keys import prefix_end
 from dwcp.results import Header
+from dwcp.wire.codes import Code
 from dwcp.wire.operations import KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
@@ -68,6 +70,7 @@ class LeaseId(click.ParamType[int]):
 
 
 LEASE_ID: Final = LeaseId()
+REVISION: Final = click.IntRange(0, 2**63 - 1)
 
 
 def lease_text(lease_id: int) -> str:
@@ -115,17 +118,61 @@ def put(
 @click.command(epilog=EXIT_HELP)
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
+@click.option(
+    "--rev",
+    "revision",
+    type=REVISION,
+    default=0,
+    metavar="REVISION",
+    help="Read at this earlier revision.",
+)
+@click.option("--keys-only", is_flag=True, help="Print only the keys, one on each line.")
+@click.option("--print-value-only", is_flag=True, help="Print only the values.")
 @options
-def get(key: str, *, prefix: bool, source: Source, output: str, timeout_s: float) -> None:
-    """Print KEY and its value, each on a line. Prints nothing if the key does not exist."""
-    result = with_client(
-        source, timeout_s, lambda client: client.range(*interval(key, prefix=prefix))
-    )
-    if output != "table":
-        fields = {"kvs": [in_json(kv) for kv in result.kvs], "count": result.count}
-        print_result(result.header, fields if result.kvs else {}, output)
-    else:
-        print_pairs(result.kvs)
+def get(
+    key: str,
+    *,
+    prefix: bool,
+    revision: int,
+    keys_only: bool,
+    print_value_only: bool,
+    source: Source,
+    output: str,
+    timeout_s: float,
+) -> None:
+    """Print KEY and its value, each on a line. Prints nothing if the key does not exist.
+
+    --prefix reads any number of keys, all at one revision. --timeout then applies to each page.
+    """
+    if print_value_only and (keys_only or output != "table"):
+        other = "--keys-only" if keys_only else f"-o {output}"
+        raise click.UsageError(f"use either --print-value-only or {other}")
+    low, high = interval(key, prefix=prefix)
+
+    async def run(client: Client) -> None:
+        first = await client.range(low, high, limit=1, revision=revision, keys_only=keys_only)
+        rows: list[dict[str, Any]] = []
+
+        def take(kv: KeyValue) -> None:
+            if output != "table":
+                rows.append({k: v for k, v in in_json(kv).items() if k != "value" or not keys_only})
+            elif keys_only or print_value_only:
+                sys.stdout.buffer.write((kv.key if keys_only else kv.value) + b"\n")
+            else:
+                sys.stdout.buffer.write(kv.key + b"\n" + kv.value + b"\n")
+
+        if first.more:
+            at = revision or first.revision
+            async for kv in client.scan(low, high, revision=at, keys_only=keys_only):
+                take(kv)
+        elif first.kvs:
+            take(first.kvs[0])
+        if output != "table":
+            print_result(first.header, {"kvs": rows, "count": len(rows)}, output)
+        sys.stdout.flush()
+
+    with until_the_reader_leaves():
+        with_client(source, timeout_s, run)
 
 
 @click.command(name="del", epilog=EXIT_HELP)
@@ -153,6 +200,22 @@ def delete(
         print_pairs(result.prev_kvs)
 
 
+@click.command(epilog=EXIT_HELP)
+@click.argument("revision", type=click.IntRange(1, REVISION.max))
+@options
+def compact(revision: int, *, source: Source, output: str, timeout_s: float) -> None:
+    """Discard the history before REVISION. The current keys and values stay.
+
+    Earlier revisions can then no longer be read or watched. The header of `get -o json` shows the
+    current revision. The cluster also compacts by itself, as spec.compaction says.
+    """
+    header = with_client(source, timeout_s, lambda client: client.compact(revision))
+    if output != "table":
+        print_result(header, {"compact_revision": revision}, output)
+    else:
+        click.echo(f"compacted revision {revision}")
+
+
 def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
     """The `key` and `range_end` of etcd's API, for one key or for a prefix."""
     data = os.fsencode(key)
@@ -171,6 +234,10 @@ def with_client(
         async with client:
             try:
                 return await run(client)
+            except errors.Refused as error:
+                if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
+                    await _name_the_revisions(client, error)
+                raise
             finally:
                 for name, lie in client.liars.items():
                     click.echo(f"warning: member {name} lied: it {lie}", err=True)
@@ -191,7 +258,23 @@ def with_client(
         fail(EXIT_REFUSED, f"{error}{advice}")
 
 
-def print_pairs(pairs: tuple[KeyValue, ...]) -> None:
+async def _name_the_revisions(client: Client, error: errors.Refused) -> None:
+    with suppress(errors.DWCPError):
+        store = await client.store_status()
+        oldest, newest = max(1, store.status.compact_revision), store.header.revision
+        error.args = (f"{error}. The store has the revisions {oldest} to {newest}",)
+
+
+@contextmanager
+def until_the_reader_leaves() -> Iterator[None]:
+    """End the block quietly if the output is a pipe that was closed, as `head` does."""
+    try:
+        yield
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
+def print_pairs(pairs: Iterable[KeyValue]) -> None:
     """Print keys and values, each on a line."""
     out = sys.stdout.buffer
     for kv in pairs:
@@ -213,4 +296,5 @@ def in_json(kv: KeyValue) -> dict[str, Any]:
         "mod_revision": kv.mod_revision,
         "version": kv.version,
         "value": base64.b64encode(kv.value).decode(),
+        "lease": kv.lease,
     }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+
 import click
 
 from dwcp_cli.data.keys import (
@@ -70,7 +72,8 @@ def timetolive(lease_id: int, *, keys: bool, source: Source, output: str, timeou
     name = lease_text(lease_id)
     if output != "table":
         fields = {"id": result.id, "ttl": result.ttl_s, "granted-ttl": result.granted_ttl_s}
-        print_result(result.header, fields, output)
+        attached_keys = {"keys": [base64.b64encode(key).decode() for key in result.keys]}
+        print_result(result.header, {**fields, **attached_keys} if keys else fields, output)
     elif result.ttl_s < 0:
         click.echo(f"lease {name} already expired")
     else:

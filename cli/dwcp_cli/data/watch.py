@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from contextlib import suppress
 from typing import Any
@@ -12,7 +11,15 @@ import click
 from dwcp.client import Client
 from dwcp.results import WatchResponse
 from dwcp_cli.common.output import serialize
-from dwcp_cli.data.keys import EXIT_HELP, Source, in_json, interval, options, with_client
+from dwcp_cli.data.keys import (
+    EXIT_HELP,
+    Source,
+    in_json,
+    interval,
+    options,
+    until_the_reader_leaves,
+    with_client,
+)
 
 
 @click.command(epilog=EXIT_HELP)
@@ -51,11 +58,8 @@ def watch(
                 if left is not None and left <= 0:
                     return
 
-    try:
-        with suppress(KeyboardInterrupt):
-            with_client(source, timeout_s, run)
-    except BrokenPipeError:  # the reader closed the pipe
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    with until_the_reader_leaves(), suppress(KeyboardInterrupt):
+        with_client(source, timeout_s, run)
 
 
 def _print(response: WatchResponse, output: str) -> None:

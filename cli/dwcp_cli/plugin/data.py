@@ -1,10 +1,11 @@
-"""`put`, `get`, `del` and `watch`: the commands of `dwcp`, with NAME in place of --data."""
+"""The commands for keys: those of `dwcp`, with NAME in place of --data."""
 
 from __future__ import annotations
 
 import click
 
 from dwcp_cli.data import keys
+from dwcp_cli.data import txn as transactions
 from dwcp_cli.data import watch as watching
 from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 
@@ -24,4 +25,6 @@ def _on_kubernetes(local: click.Command) -> click.Command:
 put = _on_kubernetes(keys.put)
 get = _on_kubernetes(keys.get)
 delete = _on_kubernetes(keys.delete)
+compact = _on_kubernetes(keys.compact)
+txn = _on_kubernetes(transactions.txn)
 watch = _on_kubernetes(watching.watch)

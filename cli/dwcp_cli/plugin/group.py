@@ -19,7 +19,9 @@ SECTIONS: Final[Sections] = {
         "put": Lazy("data:put", "Write a key."),
         "get": Lazy("data:get", "Read a key, or all keys with a prefix."),
         "del": Lazy("data:delete", "Delete a key, or all keys with a prefix."),
+        "txn": Lazy("data:txn", "Check conditions and change keys in one atomic step."),
         "watch": Lazy("data:watch", "Print changes of keys as they happen."),
+        "compact": Lazy("data:compact", "Discard the history before a revision."),
     },
     "Monitor and troubleshoot": {
         "status": Lazy("diagnostics:status", "Show members, mode and health."),
@@ -47,6 +49,8 @@ EXAMPLES: Final = {
     "put": ["demo greeting hello"],
     "get": ["demo greeting", "demo web/ --prefix --client web"],
     "del": ["demo cache/ --prefix"],
+    "txn": ["demo"],
+    "compact": ["demo 1042"],
     "watch": ["demo config/ --prefix"],
     "console": ["demo"],
     "gateway": ["demo --port 12379"],

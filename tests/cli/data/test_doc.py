@@ -137,8 +137,13 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     sessions.doc("bob", "settle", "title", '"both"')
     assert sessions.doc("ann", "get", "-o", "yaml") == "---\ntitle: both\n"
     assert not sessions.doc("ann", "conflicts")
-    watched = sessions.doc("ann", "watch", "--count", "2")
+    watched = sessions.doc("ann", "watch", "--count", "1")
     assert json.loads(watched.splitlines()[-1]) == {"title": "both"}
+    assert "plan" in json.loads(shared.here("doc list", "-o", "json"))
+    assert shared.here("doc list", "pl") == "plan\n"
+    for command in ("get", "conflicts", "history"):
+        assert "Did you mean 'plan'?" in shared.refused(f"doc {command}", "plam")
+    assert "no local copy" in shared.refused("doc get", "plam", "--offline")
     sessions.doc("ann", "edit", "--set", "title=unquoted", code=2)
     assert sessions.doc("ann", "edit", "--clear").strip() == "safe"
     assert json.loads(sessions.doc("ann", "get", "--offline")) == {}

@@ -1,0 +1,108 @@
+"""`dwcp txn`: a transaction, with the input and output of `etcdctl txn`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Final
+
+import click
+
+from dwcp.wire.operations import DeleteRangeResponse, PutResponse, RangeResponse, TxnResult
+from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, exit_on
+from dwcp_cli.common.interrupt import if_interrupted
+from dwcp_cli.data.keys import (
+    EXIT_HELP,
+    MAY_BE_EXECUTED,
+    Source,
+    in_json,
+    options,
+    print_pairs,
+    print_result,
+    with_client,
+)
+from dwcp_cli.data.txn_syntax import SECTIONS, TxnSyntaxError, parse
+
+INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""More than the largest request needs, even if each of its bytes is escaped."""
+
+
+@click.command(epilog=EXIT_HELP)
+@click.option(
+    "-f",
+    "--file",
+    type=click.File("rb"),
+    default="-",
+    help="The transaction.  [default: standard input]",
+)
+@options
+def txn(file: BinaryIO, *, source: Source, output: str, timeout_s: float) -> None:
+    """Check conditions and run requests in one atomic step.
+
+    The input has three parts, as for `etcdctl txn`: the conditions, the requests to run if all of
+    them hold, and the requests to run otherwise. An empty line ends each part:
+
+    \b
+        value("colour") = "blue"
+        version("owner") = "0"
+    \b
+        put colour red
+        put owner "Ann Lee"
+    \b
+        get colour
+
+    A condition compares value, version, create, mod or lease with =, !=, < or >. A request is put
+    KEY VALUE, get KEY [END] or del KEY [END]. get and del also accept --prefix.
+
+    It prints SUCCESS or FAILURE, and then each response. The exit code is 0 in both cases.
+    """
+
+    def prompt(section: str) -> None:
+        if file.isatty():
+            click.echo(f"{section.capitalize()}, then an empty line:", err=True)
+
+    with exit_on(EXIT_BAD_INPUT, TxnSyntaxError):
+        request = parse(_lines(file), prompt)
+    parts = request.compare, request.success, request.failure
+    with if_interrupted(MAY_BE_EXECUTED):
+        result = with_client(source, timeout_s, lambda client: client.txn(*parts))
+    if output != "table":
+        responses = [_in_json(response) for response in result.responses]
+        print_result(result.header, {"succeeded": result.succeeded, "responses": responses}, output)
+        return
+    click.echo("SUCCESS" if result.succeeded else "FAILURE")
+    for response in result.responses:
+        click.echo()
+        match response:
+            case PutResponse(prev_kv):
+                click.echo("OK")
+                print_pairs([prev_kv] if prev_kv else [])
+            case RangeResponse(kvs):
+                print_pairs(kvs)
+            case DeleteRangeResponse(deleted, prev_kvs):
+                click.echo(deleted)
+                print_pairs(prev_kvs)
+
+
+def _lines(file: BinaryIO) -> Iterator[str]:
+    """The input's lines. On a terminal, the third empty line ends them."""
+    left_bytes, empty = INPUT_BYTES_MAX, 0
+    while line := file.readline(left_bytes + 1):
+        if (left_bytes := left_bytes - len(line)) < 0:
+            raise TxnSyntaxError(f"the input is longer than {INPUT_BYTES_MAX >> 20} MiB: split it")
+        yield line.decode(errors="surrogateescape")
+        empty += not line.strip()
+        if empty == len(SECTIONS) and file.isatty():
+            return
+
+
+def _in_json(response: TxnResult) -> dict[str, Any]:
+    """A response, with the names of etcd's JSON API."""
+    match response:
+        case PutResponse(prev_kv):
+            return {"response_put": {"prev_kv": in_json(prev_kv)} if prev_kv else {}}
+        case RangeResponse(kvs, more, count):
+            return {"response_range": {"kvs": [*map(in_json, kvs)], "more": more, "count": count}}
+        case DeleteRangeResponse(deleted, prev_kvs):
+            fields = {"deleted": deleted, "prev_kvs": [*map(in_json, prev_kvs)]}
+            return {"response_delete_range": fields}
+    raise AssertionError("the syntax has no nested transactions, and the client checks answers")

@@ -1,0 +1,185 @@
+"""Parses a transaction in the syntax of `etcdctl txn`."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import click
+
+from dwcp.keys import key_range
+from dwcp.wire.operations import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    TxnOperation,
+    TxnRequest,
+)
+from dwcp_cli.common.options import stacked
+from dwcp_cli.data.keys import LEASE_ID
+
+SECTIONS: Final = ("conditions", "requests if they hold", "requests if they do not")
+_FIELDS: Final = {
+    "value": ("VALUE", "value"),
+    "version": ("VERSION", "version"),
+    "create": ("CREATE", "create_revision"),
+    "mod": ("MOD", "mod_revision"),
+    "lease": ("LEASE", "lease"),
+}
+_SHORT: Final = {"val": "value", "ver": "version", "c": "create", "m": "mod"}
+_OPERATORS: Final = {"=": "EQUAL", "==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
+_QUOTED: Final = r""""(?:[^"\\]|\\.)*+"|'[^']*+'"""
+_WORD: Final = re.compile(rf"""\s*({_QUOTED}|[^\s"']\S*)(?=\s|$)""")
+_CONDITION: Final = re.compile(rf"""(\w+)\(\s*({_QUOTED}|[^\s"'()]+)\s*\)\s*([=!<>]+)(.+)""")
+_ESCAPE: Final = re.compile(r"\\(x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.)")
+_INT64: Final = click.IntRange(0, 2**63 - 1)
+
+
+class TxnSyntaxError(Exception):
+    """The input is not a transaction. The message names the line."""
+
+
+def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -> TxnRequest:
+    """Read conditions, and then two lists of requests. An empty line ends each of the three.
+
+    `begin` is called with each section's name. Bytes that are not UTF-8 are surrogate escapes.
+    Raises TxnSyntaxError.
+    """
+    conditions: list[Compare] = []
+    branches: tuple[list[TxnOperation], list[TxnOperation]] = ([], [])
+    section = 0
+    begin(SECTIONS[0])
+    for number, line in enumerate((line.strip(" \t\r\n") for line in lines), start=1):
+        try:
+            if not line:
+                section += 1
+                if section < len(SECTIONS):
+                    begin(SECTIONS[section])
+            elif line.startswith("#"):
+                continue
+            elif section == 0:
+                conditions.append(_condition(line))
+            elif section < len(SECTIONS):
+                branches[section - 1].append(_request(line))
+            else:
+                problem = "the third empty line has ended the transaction: remove one"
+                raise TxnSyntaxError(f"line {number}: {problem}")
+        except click.UsageError as error:
+            raise TxnSyntaxError(f"line {number}: {error.format_message()}") from None
+    if not conditions and branches[1]:
+        raise TxnSyntaxError(
+            "without conditions, the requests after the second empty line would never run: "
+            "remove that line, or add a condition"
+        )
+    if not conditions and not branches[0]:
+        raise TxnSyntaxError("the transaction is empty: see `dwcp txn --help`")
+    return TxnRequest(tuple(conditions), tuple(branches[0]), tuple(branches[1]))
+
+
+def _condition(line: str) -> Compare:
+    if line.split(maxsplit=1)[0] in _REQUESTS:
+        raise click.UsageError("conditions come first: put an empty line before the requests")
+    match = _CONDITION.fullmatch(line)
+    if match is None or len(operands := _words(match[4])) != 1:
+        raise click.UsageError('this is not a condition such as value("colour") = "blue"')
+    name = _SHORT.get(match[1], match[1])
+    if name not in _FIELDS:
+        raise click.UsageError(f"cannot compare {name!r}: use {', '.join(_FIELDS)}")
+    if match[3] not in _OPERATORS:
+        raise click.UsageError(f"{match[3]} is not supported: use =, !=, < or >")
+    target, field = _FIELDS[name]
+    convert: Callable[[str], object] = {"value": _bytes, "lease": LEASE_ID}.get(name, _INT64)  # type: ignore[assignment]
+    fields: dict[str, Any] = {"target": target, "result": _OPERATORS[match[3]]}
+    return Compare(_bytes(_unquoted(match[2])), **fields, **{field: convert(operands[0])})
+
+
+def _request(line: str) -> TxnOperation:
+    if _CONDITION.fullmatch(line):
+        raise click.UsageError("an empty line has ended the conditions: remove it")
+    name, *words = _words(line)
+    if name not in _REQUESTS:
+        raise click.UsageError(f"{name!r} is not a request: use put, get or del")
+    with _REQUESTS[name].make_context(name, words, help_option_names=[]) as context:
+        request: TxnOperation = _REQUESTS[name].invoke(context)
+    return request
+
+
+def _words(text: str) -> list[str]:
+    words, at = [], 0
+    while at < len(text):
+        if (match := _WORD.match(text, at)) is None:
+            raise click.UsageError("a quote is not closed, or no space follows it")
+        words.append(_unquoted(match[1]))
+        at = match.end()
+    return words
+
+
+def _unquoted(word: str) -> str:
+    """Between double quotes, a backslash starts an escape as in Go."""
+    if word[0] == "'":
+        return word[1:-1]
+    return _ESCAPE.sub(_unescaped, word[1:-1]) if word[0] == '"' else word
+
+
+def _unescaped(match: re.Match[str]) -> str:
+    if len(match[1]) > 1 or match[1] in "abfnrtv\\\"'":
+        try:
+            character = codecs.decode(match[0], "unicode_escape")
+            data = character.encode("utf-8" if match[1][0] in "uU" else "latin-1")
+        except UnicodeError:
+            pass
+        else:
+            return data.decode(errors="surrogateescape")
+    raise click.UsageError(f"{match[0]} is not an escape: write \\\\ for a backslash")
+
+
+def _bytes(word: str) -> bytes:
+    return word.encode(errors="surrogateescape")
+
+
+def _span(key: str, range_end: str, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+    if prefix + from_key + bool(range_end) > 1:
+        raise click.UsageError("use only one of --prefix, --from-key and a range's end")
+    if prefix:
+        return key_range(None, b"", _bytes(key))
+    return (_bytes(key) or b"\0", b"\0") if from_key else (_bytes(key), _bytes(range_end))
+
+
+@click.command()
+@click.argument("key")
+@click.argument("value")
+@click.option("--lease", type=LEASE_ID, default="0")
+@click.option("--prev-kv", is_flag=True)
+@click.option("--ignore-lease", is_flag=True)
+def _put(key: str, value: str, lease: int, *, prev_kv: bool, ignore_lease: bool) -> PutRequest:
+    return PutRequest(_bytes(key), _bytes(value), lease, prev_kv, ignore_lease=ignore_lease)
+
+
+_SPAN: Final = stacked(
+    click.argument("key"),
+    click.argument("range_end", default=""),
+    click.option("--prefix", is_flag=True),
+    click.option("--from-key", is_flag=True),
+)
+
+
+@click.command()
+@_SPAN
+@click.option("--limit", type=_INT64, default=0)
+@click.option("--rev", type=_INT64, default=0)
+@click.option("--keys-only", is_flag=True)
+def _get(limit: int, rev: int, *, keys_only: bool, **span: Any) -> RangeRequest:
+    return RangeRequest(*_span(**span), limit, rev, keys_only=keys_only)
+
+
+@click.command()
+@_SPAN
+@click.option("--prev-kv", is_flag=True)
+def _del(*, prev_kv: bool, **span: Any) -> DeleteRangeRequest:
+    return DeleteRangeRequest(*_span(**span), prev_kv)
+
+
+_REQUESTS: Final = {"put": _put, "get": _get, "del": _del}

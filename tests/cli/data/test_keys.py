@@ -1,0 +1,45 @@
+"""The options of `dwcp get`, and `dwcp compact`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from dwcp import Put, SyncClient
+from support.cli.local import Local
+
+pytestmark = pytest.mark.processes
+
+
+def result(cluster: Local, *words: str) -> Any:
+    return json.loads(cluster.here(*words, "-o", "json"))
+
+
+def test_old_revisions_can_be_read_until_they_are_compacted(shared: Local) -> None:
+    old, new = (result(shared, "put", "rev", value)["header"]["revision"] for value in "ab")
+    assert shared.here("get", "rev", "--rev", str(old), "--print-value-only") == "a\n"
+    assert shared.here("compact", str(new)) == f"compacted revision {new}\n"
+    assert f"has the revisions {new} to" in shared.refused("get", "rev", "--rev", str(old))
+    assert "future" in shared.refused("compact", str(new + 10**6))
+
+
+def test_json_shows_leases_and_their_keys(shared: Local) -> None:
+    lease = result(shared, "lease grant", "600")["id"]
+    name = f"{lease % 2**64:x}"
+    shared.here("put", "leased", "", "--lease", name)
+    assert result(shared, "get", "leased")["kvs"][0]["lease"] == lease
+    assert result(shared, "lease timetolive", name, "--keys")["keys"] == ["bGVhc2Vk"]
+    shared.here("lease revoke", name)
+    assert result(shared, "get", "leased")["kvs"] == []
+
+
+def test_a_prefix_is_read_across_pages(shared: Local) -> None:
+    keys = [f"many/{number:03}" for number in range(200)]
+    with SyncClient.from_directory(shared.root) as client:
+        for part in (keys[:100], keys[100:]):
+            client.txn(then=[Put(key, "v") for key in part])
+    assert shared.here("get", "many/", "--prefix", "--keys-only").split("\n") == [*keys, ""]
+    assert result(shared, "get", "many/", "--prefix")["count"] == len(keys)
+    shared.here("del", "many/", "--prefix")
