@@ -22,7 +22,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
         "config/ --prefix -o json  # keys and values in base64",
     ],
     "del": ["greeting", "cache/ --prefix"],
-    "txn": ["# asks for each part", "-o json -f transfer.txt"],
+    "txn": ["-f transfer.txt -o json", "# asks for each part"],
     "compact": ["1042"],
     "watch": ["config/ --prefix", "greeting --rev 2 --count 1"],
     "doc": ["edit notes --append body=Hello", "get notes"],

@@ -152,7 +152,7 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
-            error.possibilities = _similar(error.command_name, list(self.paths()))
+            error.possibilities = _similar(error.command_name, list(self.paths()))  # type: ignore[misc]
             raise
 
     def invoke(self, ctx: click.Context) -> object:

@@ -58,6 +58,7 @@ GUIDES = "tests/test_how_to.py"
 NOT_FOLLOWED = {
     MENTION: {
         "cli/common/advice.py: status",
+        "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/wire/records.py: migrate",
         "gateway/auth/passwords.py: gateway user",
@@ -102,7 +103,10 @@ NOT_FOLLOWED = {
     },
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
     "tests/cli/cluster/test_switching.py": {"operator/cluster/actions.py: admin force-mode"},
-    "tests/cli/data/test_doc.py": {"replica/api/documents.py: doc token"},
+    "tests/cli/data/test_doc.py": {
+        "cli/data/doc.py: doc list",
+        "replica/api/documents.py: doc token",
+    },
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
     "tests/cli/trials/test_demo.py": {"cli/trials/demo.py: demo"},
     "tests/cli/trials/test_torture.py": {"cli/trials/torture.py: torture"},
@@ -299,6 +303,7 @@ def test_every_command_says_the_same_without_a_cluster() -> None:
     Path("backups").mkdir()
     for name in ("anchor.json", "proofs.json"):
         Path(name).touch()
+    Path("transfer.txt").write_text("\nget a\n")
     message = (
         "Error: no cluster in gone: create one with `dwcp up --create --data gone`, or name the "
         "right directory\n"

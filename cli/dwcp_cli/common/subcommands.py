@@ -11,7 +11,7 @@ class WithSubcommands(click.Group):
     """Runs its own function only if no subcommand is named, as in `dwcp links`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, invoke_without_command=True, **kwargs)
+        super().__init__(*args, **kwargs | {"invoke_without_command": True})
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the options, and note the subcommand's name."""

@@ -93,7 +93,8 @@ def _condition(line: str) -> Compare:
     target, field = _FIELDS[name]
     convert: Callable[[str], object] = {"value": _bytes, "lease": LEASE_ID}.get(name, _INT64)  # type: ignore[assignment]
     fields: dict[str, Any] = {"target": target, "result": _OPERATORS[match[3]]}
-    return Compare(_bytes(_unquoted(match[2])), **fields, **{field: convert(operands[0])})
+    fields[field] = convert(operands[0])
+    return Compare(_bytes(_unquoted(match[2])), **fields)
 
 
 def _request(line: str) -> TxnOperation:
