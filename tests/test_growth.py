@@ -6,7 +6,6 @@ afterwards. Caches and the log have their own limits, which so few rounds do not
 
 from __future__ import annotations
 
-import asyncio
 import gc
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -16,14 +15,11 @@ from pathlib import Path
 import aiohttp
 import grpc
 import pytest
-from msgspec.structs import replace
 
 from dwcp import Client
 from dwcp._session import reads
 from dwcp._session.reply_checker import SettledRequests
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp_console.monitor import EVENTS_MAX, SAMPLES_MAX, Monitor
-from dwcp_console.overview import Observation, overview
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_replica.consensus.replica import Replica
@@ -31,8 +27,6 @@ from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node import process_status
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.store import Store
-from support.client.epochs import Epochs
-from support.client.members import Members
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.json_api import b64
@@ -142,15 +136,3 @@ def test_the_cache_of_signatures_forgets_the_oldest() -> None:
     signed = [(signer.public_key, message, signer.sign(message)) for message in (b"a", b"b", b"c")]
     assert all(verifier.verify(*one) for one in signed)
     assert [verifier.knows(*one) for one in signed] == [False, True, True]
-
-
-async def test_the_timeline_of_the_console_keeps_only_the_newest_events() -> None:
-    epochs = Epochs()
-    client = Client.connect(Members().genesis, Members().client)
-    watched = Monitor(client._driver, lambda: asyncio.sleep(0, {}))
-    for _ in range(max(EVENTS_MAX, SAMPLES_MAX) + 2):
-        record = epochs.replace_member(0).record
-        silent = {member.name: Observation(None, None, "silent") for member in record.members}
-        current = overview(record, silent)
-        watched._remember(replace(current, agreed=replace(current.agreed, epoch=record.epoch)))
-    assert (len(watched._events), len(watched._samples)) == (EVENTS_MAX, SAMPLES_MAX)

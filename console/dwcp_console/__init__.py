@@ -1,6 +1,9 @@
 """The web console: a cluster in the browser. A gateway serves it under /console.
 
     overview.py   pure: turns reports into the overview that the page draws
+    timeline.py   pure: the events, from the chain of epochs and from the overviews
+    history.py    pure: a day of figures for the charts
+    maintenance.py the messages about backups and certificates
     monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
     documents.py  documents that several browser windows edit together

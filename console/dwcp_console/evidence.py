@@ -21,10 +21,13 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import signer_name
+from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
-from dwcp_console.monitor import Epochs
+from dwcp_console.monitor import PATIENCE_S, Epochs
 
 ASK_S_MAX: Final = 3.0
+PROOFS_PER_MEMBER_MAX: Final = 64
+"""Each proof takes time to check, and a liar can publish thousands of invalid ones."""
 
 
 class Statement(Struct, frozen=True, rename="camel"):
@@ -55,13 +58,26 @@ async def proofs(cluster: Epochs) -> list[Proof]:
     """One valid proof for each convicted member."""
     timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
     async with open_session(timeout=timeout) as http:
-        published = await asyncio.gather(*(_ask(http, member) for member in cluster.record.members))
+        published = await _ask_quorum(http, cluster.record)
     by_key: dict[bytes, Proof] = {}
-    for shown in {one for some in published for one in some}:
+    for shown in {one for some in published for one in some[:PROOFS_PER_MEMBER_MAX]}:
         proof = _checked(cluster, shown)
         if proof is not None:
             by_key.setdefault(proof.key, proof)
     return sorted(by_key.values(), key=lambda proof: proof.member)
+
+
+async def _ask_quorum(http: aiohttp.ClientSession, record: EpochRecord) -> list[list[_Published]]:
+    """The answers of a quorum, and of the members that follow soon. A frozen one is left out."""
+    async with asyncio.TaskGroup() as tasks:
+        asked = [tasks.create_task(_ask(http, member)) for member in record.members]
+        pending = set(asked)
+        while len(asked) - len(pending) < quorum(len(asked), record.trust):
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+        _, pending = await asyncio.wait(asked, timeout=PATIENCE_S)
+        for task in pending:
+            task.cancel()
+    return [task.result() for task in asked if task not in pending]
 
 
 async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Published]:

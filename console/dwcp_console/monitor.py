@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Protocol
@@ -18,24 +17,15 @@ from dwcp._net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
-from dwcp_console.overview import (
-    Event,
-    Observation,
-    Overview,
-    changes,
-    epoch_began,
-    fill_gaps,
-    overview,
-    view_name,
-)
+from dwcp_console.history import Charts, History
+from dwcp_console.overview import Observation, Overview, overview
+from dwcp_console.timeline import Event, Timeline
 
 POLL_S: Final = 0.5
 """The polling interval while a browser is connected."""
 IDLE_POLL_S: Final = 5.0
-EVENTS_MAX: Final = 200
-EPOCHS_MAX: Final = 10
-"""The number of earlier epochs to show. Their start times are unknown."""
-SAMPLES_MAX: Final = 240
+PATIENCE_S: Final = 0.15
+"""How long an update waits for a member. A later answer counts in the next update."""
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
 """The status of the cluster's resource, as its operator wrote it. Empty if there is none."""
@@ -60,139 +50,120 @@ class Epochs(Protocol):
         """Fetch the records up to this epoch soon."""
 
 
-class Sample(Struct, frozen=True, rename="camel"):
-    """Throughput since the previous sample, and commit latency."""
-
-    at_ms: int
-    writes_per_s: float
-    commit_ms: float | None
-
-
 class Update(Struct, frozen=True, rename="camel"):
-    """Everything that the overview page shows."""
+    """Everything that the overview, or a member's page, shows.
+
+    `places` has the node and the zone of each member, if Kubernetes tells them.
+    """
 
     at_ms: int
     overview: Overview
-    samples: tuple[Sample, ...]
-    events: tuple[Event, ...]
+    charts: Charts
+    events: list[Event]
     conditions: tuple[dict[str, Any], ...]
     mode_reason: str
+    places: dict[str, tuple[str | None, str | None]]
 
 
 class Monitor:
-    """Polls one cluster twice a second while somebody watches."""
+    """Polls one cluster: twice a second while somebody watches, and otherwise for the history."""
 
     def __init__(self, cluster: Epochs, status: Status) -> None:
         self.cluster = cluster
         self._status = status
         self._reports: dict[str, StatusView] = {}
+        self._problems: dict[str, str] = {}
         self._last_contact_s: dict[str, float] = {}
-        self._last: Overview | None = None
-        self._last_s = 0.0
-        self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
+        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._timeline = Timeline()
+        self._history = History()
         self._watchers = 0
         self._wake = asyncio.Event()
-        self._next_update: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self.newest: bytes | None = None
-        """The newest Update, as JSON."""
+        self._polled = asyncio.Event()
+        self.newest: Overview | None = None
 
     async def run(self) -> None:
         """Poll the members until cancelled."""
         timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-        async with open_session(timeout=timeout) as http:
+        async with open_session(timeout=timeout) as http, asyncio.TaskGroup() as tasks:
             while True:
                 self._wake.clear()
                 began_s = time.monotonic()
-                await self._poll(http)
+                await self._ask_all(http, tasks)
+                self._publish()
                 pause_s = (POLL_S if self._watchers else IDLE_POLL_S) - time.monotonic() + began_s
                 with suppress(TimeoutError):
                     async with asyncio.timeout(max(0.05, pause_s)):
                         await self._wake.wait()
 
-    async def watch(self) -> AsyncIterator[bytes]:
-        """The newest Update, then each later one."""
+    async def watch(self, span_s: int, member: str) -> AsyncIterator[bytes]:
+        """The newest Update as JSON, then each later one. For the arguments, see History.charts."""
         self._watchers += 1
-        self._wake.set()
+        if self._watchers == 1:
+            self._wake.set()
         try:
-            if self.newest is not None:
-                yield self.newest
             while True:
-                yield await asyncio.shield(self._next_update)
+                polled = self._polled
+                if self.newest is not None:
+                    yield msgspec.json.encode(await self._update(self.newest, span_s, member))
+                await polled.wait()
         finally:
             self._watchers -= 1
 
     # --- helpers -------------------------------------------------------------------------------
 
-    async def _poll(self, http: aiohttp.ClientSession) -> None:
-        record = self.cluster.record
-        for name in self._reports.keys() - {member.name for member in record.members}:
-            del self._reports[name], self._last_contact_s[name]
-        observations = await asyncio.gather(
-            *(self._observe(http, member) for member in record.members)
-        )
-        current = overview(
-            record, {m.name: s for m, s in zip(record.members, observations, strict=True)}
-        )
-        if (current.agreed.epoch or 0) > record.epoch:
-            self.cluster.heard_of(current.agreed.epoch or 0)
-        self._remember(current)
-        status = await self._status()
-        update = Update(
-            at_ms=_now_ms(),
-            overview=current,
-            samples=tuple(self._samples),
-            events=tuple(self._events),
-            conditions=tuple(status.get("conditions", ())),
-            mode_reason=status.get("modeReason", "") or _mode_reason(current),
-        )
-        self.newest = msgspec.json.encode(update)
-        self._next_update.set_result(self.newest)
-        self._next_update = asyncio.get_running_loop().create_future()
+    async def _ask_all(self, http: aiohttp.ClientSession, tasks: asyncio.TaskGroup) -> None:
+        """Ask each member that owes no answer. A slow one delays neither the others nor a page."""
+        self._asking = {name: task for name, task in self._asking.items() if not task.done()}
+        members = (m for m in self.cluster.record.members if m.name not in self._asking)
+        asked = {member.name: tasks.create_task(self._ask(http, member)) for member in members}
+        self._asking |= asked
+        if asked:
+            # Without a viewer, the next poll is far away: late answers would be old by then.
+            is_urgent = self._watchers or self.newest is None
+            await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 
-    async def _observe(self, http: aiohttp.ClientSession, member: Member) -> Observation:
-        problem = None
+    async def _ask(self, http: aiohttp.ClientSession, member: Member) -> None:
         try:
             self._reports[member.name] = await ask(http, self.cluster.genesis, member)
-            self._last_contact_s[member.name] = time.monotonic()
         except NoReportError as error:
-            problem = str(error)
-        contact_s = self._last_contact_s.get(member.name)
-        age_ms = None if contact_s is None else int((time.monotonic() - contact_s) * 1000)
-        return Observation(self._reports.get(member.name), age_ms, problem)
-
-    def _remember(self, current: Overview) -> None:
-        """Add to the timeline and to the samples."""
-        now_s, at_ms, before = time.monotonic(), _now_ms(), self._last
-        current = fill_gaps(before, current)
-        if before is None:
-            for record in self.cluster.chain.records[-EPOCHS_MAX:]:
-                count = len(record.members)
-                self._events.append(epoch_began(record.epoch, record.protocol, count, None))
-            self._events.append(Event(at_ms, "view", _first_event_text(current)))
+            self._problems[member.name] = str(error)
         else:
-            self._events.extend(changes(before, current, at_ms))
-            written = current.agreed.revision - before.agreed.revision
-            rate = max(0, written) / (now_s - self._last_s) if before.agreed.revision else 0.0
-            commit_ms = current.agreed.commit_ms if written > 0 else None
-            self._samples.append(Sample(at_ms, round(rate, 1), commit_ms))
-        self._last, self._last_s = current, now_s
+            self._last_contact_s[member.name] = time.monotonic()
+            self._problems.pop(member.name, None)
 
+    def _publish(self) -> None:
+        record, now_s = self.cluster.record, time.monotonic()
+        names = {member.name for member in record.members}
+        for by_name in (self._reports, self._problems, self._last_contact_s):
+            for name in by_name.keys() - names:
+                del by_name[name]
+        ages_ms = {name: int((now_s - at_s) * 1000) for name, at_s in self._last_contact_s.items()}
+        observations = {
+            name: Observation(self._reports.get(name), ages_ms.get(name), self._problems.get(name))
+            for name in names
+        }
+        self.newest = current = overview(record, observations)
+        if (current.agreed.epoch or 0) > record.epoch:
+            self.cluster.heard_of(current.agreed.epoch or 0)
+        self._timeline.note(current, record, _now_ms())
+        self._history.note(current, now_s)
+        self._polled.set()
+        self._polled = asyncio.Event()
 
-def _first_event_text(current: Overview) -> str:
-    agreed = current.agreed
-    if agreed.leader is None:
-        return "This console started; the members do not agree on a leader"
-    where = f"epoch {agreed.epoch}, {view_name(current)} {agreed.view}"
-    return f"This console started; {agreed.leader} leads in {where}"
-
-
-def _mode_reason(current: Overview) -> str:
-    if current.agreed.mode is None:
-        return ""
-    rtt_us = current.agreed.rtt_us
-    measured = "" if rtt_us is None else f": {rtt_us / 1000:.1f} ms to a quorum"
-    return f"{current.agreed.mode}{measured}"
+    async def _update(self, current: Overview, span_s: int, member: str) -> Update:
+        status = await self._status()
+        # The operator's status may still be about the mode before.
+        mode, _, reason = status.get("modeReason", "").partition(": ")
+        return Update(
+            at_ms=_now_ms(),
+            overview=current,
+            charts=self._history.charts(span_s, member, time.monotonic()),
+            events=self._timeline.events(self.cluster.chain.records),
+            conditions=tuple(status.get("conditions", ())),
+            mode_reason=reason if mode == current.agreed.mode else "",
+            places={m["name"]: (m.get("node"), m.get("zone")) for m in status.get("members", ())},
+        )
 
 
 def _now_ms() -> int:

@@ -1,7 +1,7 @@
 """The overview that the page draws, computed from members' reports: no clock, no I/O.
 
-A member's report about itself may be false. Epoch, view, leader and mode are those on which f+1
-reports agree, so that one liar can't change them.
+A member's report may be false. It fills only that member's own row, and its texts are cut short.
+Figures about the cluster are those on which f+1 reports agree, so that liars cannot change them.
 """
 
 from __future__ import annotations
@@ -9,19 +9,29 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
-import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dwcp.wire.members.admin_orders import agreed_index
 from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.records import EpochRecord
-from dwcp.wire.status import EvidenceSummary, StatusView, StoreView, agreed_store
+from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
 
-State = Literal["voting", "not-voting", "down"]
-"""A member votes, answers without voting, or doesn't answer."""
-EventKind = Literal["epoch", "view", "mode", "member", "evidence"]
+State = Literal["voting", "not-voting", "down", "unknown"]
+"""A member votes, answers without voting, does not answer, or has only just been asked."""
+
+TEXT_CHARS_MAX: Final = 300
+VERSION_CHARS_MAX: Final = 32
+MEASURED_MAX: Final = 3_600_000_000
+"""No honest member measures a longer time, in microseconds or in milliseconds."""
+_SUSPICIONS: Final = {
+    "unheard": "the other members have never heard from it",
+    "silent": "the other members hear nothing from it",
+    "mute": "it signs nothing",
+    "old-epoch": "it is in an earlier epoch",
+}
+"""The suspicions that mean that a member's votes do not arrive, whatever it says itself."""
 
 _Value = TypeVar("_Value", bound=Hashable)
 
@@ -35,22 +45,36 @@ class Observation:
     problem: str | None = None
 
 
+class OwnReport(Struct, frozen=True, rename="camel", kw_only=True):
+    """What a member says about itself. `lag` counts the final log entries that it has yet to apply.
+
+    The other fields are those of StatusView.
+    """
+
+    lag: int
+    epoch: int | None
+    term: int | None
+    revision: int
+    applied_index: int
+    stable_checkpoint: int
+    pending_requests: int
+    log_bytes: int
+    disk: DiskView | None
+    clock_skew_ms: int | None
+    leader_changes: dict[LeaderChangeReason, int]
+    version: str
+    started_at: str
+
+
 class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
-    """One member. `lag` counts log entries, `last_contact_ms` is None if it never answered."""
+    """One member. `last_contact_ms` is None if it never answered, `report` if it does not now."""
 
     name: str
     address: str
     state: State
     reason: str | None
-    role: str
-    lag: int | None = None
-    applied_index: int | None = None
-    log_bytes: int | None = None
-    disk_free_bytes: int | None = None
-    last_contact_ms: int | None = None
-    version: str = ""
-    started_at: str = ""
-    suspicion: str | None = None
+    last_contact_ms: int | None
+    report: OwnReport | None = None
 
 
 class LinkRow(Struct, frozen=True, rename="camel"):
@@ -63,38 +87,31 @@ class LinkRow(Struct, frozen=True, rename="camel"):
     loss: float | None
 
 
-class Event(Struct, frozen=True, rename="camel"):
-    """Something that happened to the cluster; `at_ms` is Unix time, None if it isn't known."""
-
-    at_ms: int | None
-    kind: EventKind
-    text: str
-
-
 class Agreed(Struct, frozen=True, rename="camel"):
-    """The values on which f+1 members agree. All others are None."""
+    """The values on which f+1 members agree. All others are None.
+
+    `commit_ms` is the exception: only the leader measures it.
+    """
 
     epoch: int | None = None
-    view: int | None = None
+    term: int | None = None
     leader: str | None = None
     mode: str | None = None
-    revision: int = 0
-    final_index: int = 0
+    revision: int | None = None
+    final_index: int | None = None
     commit_ms: float | None = None
     rtt_us: int | None = None
-    convicted: tuple[EvidenceSummary, ...] = ()
+    convicted: tuple[str, ...] = ()
     store: StoreView | None = None
 
 
 class Overview(Struct, frozen=True, rename="camel", kw_only=True):
-    """The cluster's current state. `faults` members may fail or lie, and `quorum` must vote."""
+    """The cluster's current state. `quorum` members must vote."""
 
     cluster: str
     namespace: str
     trust: str
     protocol: str
-    forced: bool
-    faults: int
     quorum: int
     agreed: Agreed
     members: tuple[MemberRow, ...]
@@ -103,33 +120,22 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
 
 def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
     """The cluster as the members of `record` report it."""
-    n = len(record.members)
-    needed = liars(n, record.trust) + 1
-    fresh = {name: one for name, one in observations.items() if one.problem is None}
-    reports = [one.report for one in fresh.values() if one.report is not None]
-    agreed = agree(record, reports)
-    names = [member.name for member in record.members]
+    observed = [observations.get(member.name, Observation()) for member in record.members]
+    reports = [one.report for one in observed if one.report is not None and one.problem is None]
+    agreed, suspected = agree(record, reports), _suspected(record, reports)
     rows = tuple(
-        _row(
-            member.name,
-            member.client,
-            observations.get(member.name, Observation()),
-            agreed,
-            reports,
-        )
-        for member in record.members
+        _row(member, one, agreed, suspected.get(member.name))
+        for member, one in zip(record.members, observed, strict=True)
     )
     return Overview(
         cluster=record.cluster,
         namespace=record.namespace,
         trust=record.trust,
-        protocol=_common((r.protocol for r in reports), needed) or record.protocol,
-        forced=record.forced is not None,
-        faults=(n - quorum(n, record.trust)),
-        quorum=quorum(n, record.trust),
+        protocol=record.protocol,
+        quorum=quorum(len(rows), record.trust),
         agreed=agreed,
         members=rows,
-        links=tuple(_links(names, {r.name: r for r in reports})),
+        links=tuple(_links(rows, reports)),
     )
 
 
@@ -137,131 +143,88 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
     """Find the values on which f+1 of these reports agree."""
     n = len(record.members)
     needed = liars(n, record.trust) + 1  # then at least one of the reports is honest
-    names = {member.name for member in record.members}
-    view = _common(((r.epoch, r.view, r.primary) for r in reports), needed) or (None, None, None)
+    reports = [r for r in reports if r.epoch is not None]
+    if len(reports) < needed:
+        return Agreed()
+    # The newest counts, not the most frequent: a liar could side with a member that lags.
+    terms = ((r.epoch, r.view or 0, r.primary or "") for r in reports if r.active)
+    newest: tuple[Any, ...] = max(_reported(terms, needed), default=(None, None, None))
+    epoch, term, leader = newest
+    modes = _reported(((r.epoch, r.mode) for r in reports), needed)
+    commit_ms = next((r.modes.commit_ms for r in reports if r.name == leader and r.modes), None)
     rtts = sorted(r.modes.network.rtt_us or 0 for r in reports if r.modes is not None)
-    leads = next((r for r in reports if r.name == view[2]), None)
-    shown = Counter(summary for r in reports for summary in set(r.evidence))
+    accused = (name for r in reports for name in {one.member for one in r.evidence})
     return Agreed(
-        epoch=_common((r.epoch for r in reports), needed),
-        view=view[1],
-        leader=view[2] if view[2] in names else None,
-        mode=_common((r.mode for r in reports), needed),
+        epoch=epoch or max(_reported((r.epoch or 0 for r in reports), needed), default=None),
+        term=term,
+        leader=leader,
+        mode=max(modes)[1] if modes else None,
         revision=agreed_index([r.revision for r in reports], n, record.trust),
         final_index=agreed_index([r.final_index for r in reports], n, record.trust),
-        commit_ms=None if leads is None or leads.modes is None else leads.modes.commit_ms,
-        rtt_us=(rtts[len(rtts) // 2] or None) if rtts else None,
-        convicted=tuple(sorted((e for e, c in shown.items() if c >= needed), key=_sort_key)),
+        commit_ms=commit_ms if _is_plausible(commit_ms) else None,
+        rtt_us=rtts[-needed] if len(rtts) >= needed and rtts[-needed] > 0 else None,
+        convicted=tuple(sorted(_reported(accused, needed))),
         store=agreed_store((r.store for r in reports), needed),
     )
 
 
-def changes(before: Overview, after: Overview, at_ms: int) -> Iterable[Event]:
-    """The timeline's events between two overviews."""
-    old, new = before.agreed, after.agreed
-    if new.epoch is not None and new.epoch != old.epoch:
-        yield epoch_began(new.epoch, after.protocol, len(after.members), at_ms)
-    if new.leader is not None and (new.view, new.leader) != (old.view, old.leader):
-        yield Event(at_ms, "view", f"{new.leader} leads {view_name(after)} {new.view}")
-    if new.mode and old.mode and new.mode != old.mode:
-        yield Event(at_ms, "mode", f"Mode changed from {old.mode} to {new.mode}")
-    states = {member.name: member.state for member in before.members}
-    for member in after.members:
-        was = states.get(member.name)
-        if was is not None and was != member.state:
-            yield Event(at_ms, "member", f"{member.name} {_describe_state(member)}")
-    for summary in set(new.convicted) - set(old.convicted):
-        yield Event(at_ms, "evidence", f"{summary.member} was convicted: {summary.kind}")
+def _reported(values: Iterable[_Value], needed: int) -> list[_Value]:
+    """The values that enough members reported."""
+    return [value for value, count in Counter(values).items() if count >= needed]
 
 
-def epoch_began(epoch: int, protocol: str, members: int, at_ms: int | None) -> Event:
-    """The event for the start of an epoch."""
-    name = {"raft": "Raft", "pbft": "PBFT"}[protocol]
-    return Event(at_ms, "epoch", f"Epoch {epoch} began with {name} and {members} members")
+def _is_plausible(measured: float | None) -> bool:
+    return measured is not None and 0 <= measured <= MEASURED_MAX
 
 
-def fill_gaps(before: Overview | None, after: Overview) -> Overview:
-    """`after`, with values from `before` wherever the members disagree."""
-    if before is None:
-        return after
-    old, new = before.agreed, after.agreed
-    led = new if new.leader is not None else old
-    agreed = msgspec.structs.replace(
-        new,
-        epoch=new.epoch or old.epoch,
-        view=led.view,
-        leader=led.leader,
-        mode=new.mode or old.mode,
-        revision=new.revision or old.revision,
+def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
+    """The members whose votes the others do not get, and why."""
+    n = len(record.members)
+    # More than may fail: liars accuse honest members, and a member that is cut off accuses all.
+    needed = n - quorum(n, record.trust) + 1
+    claims = (claim for r in reports for claim in {(p.name, p.suspicion) for p in r.peers})
+    return {name: _SUSPICIONS[why] for name, why in _reported(claims, needed) if why in _SUSPICIONS}
+
+
+def _row(member: Member, observed: Observation, agreed: Agreed, suspicion: str | None) -> MemberRow:
+    report = observed.report
+    row = MemberRow(
+        name=member.name,
+        address=member.client,
+        state="unknown" if observed.problem is None else "down",
+        reason=observed.problem,
+        last_contact_ms=observed.age_ms,
     )
-    return msgspec.structs.replace(after, agreed=agreed)
-
-
-def view_name(current: Overview) -> str:
-    """The protocol's word for the period of one leader."""
-    return "term" if current.protocol == "raft" else "view"
-
-
-def _describe_state(member: MemberRow) -> str:
-    match member.state:
-        case "voting":
-            return "votes again"
-        case "down":
-            return f"is down: {member.reason}"
-        case _:
-            return f"doesn't vote: {member.reason}"
-
-
-def _sort_key(summary: EvidenceSummary) -> tuple[str, int, int]:
-    return summary.member, summary.view, summary.index
-
-
-def _common(values: Iterable[_Value], needed: int) -> _Value | None:
-    """The value that enough members reported, if any."""
-    most_common = Counter(values).most_common(1)
-    return most_common[0][0] if most_common and most_common[0][1] >= needed else None
-
-
-def _row(
-    name: str, address: str, observation: Observation, agreed: Agreed, reports: Sequence[StatusView]
-) -> MemberRow:
-    report = observation.report
-    if report is None or observation.problem is not None:
-        reason = observation.problem or "not asked yet"
-        return MemberRow(
-            name=name,
-            address=address,
-            state="down",
-            reason=reason,
-            role="",
-            last_contact_ms=observation.age_ms,
-        )
-    peers = [peer for other in reports for peer in other.peers if peer.name == name]
-    suspicions = Counter(peer.suspicion for peer in peers if peer.suspicion is not None)
-    return MemberRow(
-        name=name,
-        address=address,
-        state="voting" if report.ready else "not-voting",
-        reason=report.reason or report.illness,
-        role=report.role,
-        lag=max(0, agreed.final_index - report.applied_index),
+    if report is None or observed.problem is not None:
+        return row
+    own = OwnReport(
+        lag=max(0, (agreed.final_index or 0) - report.applied_index),
+        epoch=report.epoch,
+        term=report.view,
+        revision=report.revision,
         applied_index=report.applied_index,
+        stable_checkpoint=report.stable_checkpoint,
+        pending_requests=report.pending_requests,
         log_bytes=report.log_bytes,
-        disk_free_bytes=report.disk_free_bytes,
-        last_contact_ms=observation.age_ms,
-        version=report.version,
-        started_at=report.started_at,
-        suspicion=next((word for word, count in suspicions.most_common(1) if count > 1), None),
+        disk=report.disk,
+        clock_skew_ms=report.clock_skew_ms,
+        leader_changes=report.leader_changes,
+        version=report.version[:VERSION_CHARS_MAX],
+        started_at=report.started_at[:TEXT_CHARS_MAX],
     )
+    state = "voting" if report.ready and suspicion is None else "not-voting"
+    reason = (report.reason or suspicion or report.illness or "")[:TEXT_CHARS_MAX]
+    return structs.replace(row, state=state, reason=reason or None, report=own)
 
 
-def _links(names: Sequence[str], reports: Mapping[str, StatusView]) -> Iterable[LinkRow]:
-    """One link for each pair of members, as measured by either end."""
-    peers = {(r.name, peer.name): peer for r in reports.values() for peer in r.peers}
-    for a, one in enumerate(names):
-        for b, other in enumerate(names[a + 1 :], a + 1):
-            ends = [p for p in (peers.get((one, other)), peers.get((other, one))) if p is not None]
-            up = one in reports and other in reports and all(p.connected for p in ends)
-            measured = next((p for p in ends if p.rtt_us is not None), None)
-            rtt_us = None if measured is None else measured.rtt_us
-            yield LinkRow(a, b, up, rtt_us, None if measured is None else measured.loss)
+def _links(rows: Sequence[MemberRow], reports: Sequence[StatusView]) -> Iterable[LinkRow]:
+    """One link for each pair of members, with the slower of its two ends' measurements."""
+    peers = {(r.name, peer.name): peer for r in reports for peer in r.peers}
+    for a, one in enumerate(rows):
+        for b, other in enumerate(rows[a + 1 :], a + 1):
+            pairs = (one.name, other.name), (other.name, one.name)
+            ends = [peers[pair] for pair in pairs if pair in peers]
+            is_down = "down" in (one.state, other.state) or not all(end.connected for end in ends)
+            rtts = (end.rtt_us or 0 for end in ends if _is_plausible(end.rtt_us))
+            losses = (end.loss for end in ends if end.loss is not None and 0 <= end.loss <= 1)
+            yield LinkRow(a, b, not is_down, max(rtts, default=None), max(losses, default=None))

@@ -3,7 +3,8 @@
     GET  /console/                 the page; beside it console.js, console.css and icon.svg
     GET  /console/api/session      who is signed in, and what they may do
     POST /console/api/login, logout
-    GET  /console/api/overview     the overview, live
+    GET  /console/api/overview     the overview, live; ?span=SECONDS&member=NAME choose its charts
+    GET  /console/api/maintenance  the last backup, and the certificates
     GET  /console/api/keys, key, value, leases, watch
     POST /console/api/edit, revoke
     GET  /console/api/documents    a page of their names
@@ -43,6 +44,7 @@ from dwcp_console.actions import Action
 from dwcp_console.documents import DocumentEdit, document_names
 from dwcp_console.evidence import proofs
 from dwcp_console.guard import HEADERS, Handler, end_session, refusal, set_session
+from dwcp_console.history import SPANS_S
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import Site, method_of
 from dwcp_console.users import users
@@ -108,6 +110,7 @@ class Console:
         post("/api/login", self._login)
         post("/api/logout", self._logout)
         get("/api/overview", self._overview)
+        get("/api/maintenance", self._maintenance)
         get("/api/keys", self._keys)
         get("/api/key", self._key)
         get("/api/value", self._value)
@@ -203,7 +206,12 @@ class Console:
 
     async def _overview(self, request: web.Request) -> web.StreamResponse:
         monitor = await self._site.monitor(request)
-        return await _stream(request, monitor.watch(), partial(self._has_monitor, request, monitor))
+        span_s = next((s for s in SPANS_S if str(s) == request.query.get("span")), SPANS_S[0])
+        updates = monitor.watch(span_s, request.query.get("member", ""))
+        return await _stream(request, updates, partial(self._has_monitor, request, monitor))
+
+    async def _maintenance(self, request: web.Request) -> web.Response:
+        return _json(await self._site.maintenance(request))
 
     async def _has_monitor(self, request: web.Request, monitor: Monitor) -> bool:
         with suppress(errors.DWCPError):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -14,6 +13,7 @@ from dwcp.wire.codes import Code
 from dwcp_console.actions import Actions
 from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
+from dwcp_console.maintenance import Maintenance
 from dwcp_console.monitor import Monitor, Status
 from dwcp_console.session import Session, session_of
 from dwcp_console.users import ONLY_ADMINS_SEE
@@ -64,6 +64,9 @@ class Site(Protocol):
     async def monitor(self, request: web.Request) -> Monitor:
         """The cluster's monitor, for the overview and the evidence."""
 
+    async def maintenance(self, request: web.Request) -> Maintenance:
+        """The cluster's last backup, and its certificates."""
+
     async def backend(self, request: web.Request) -> Backend:
         """The user's backend, for keys and documents."""
 
@@ -72,13 +75,18 @@ class Site(Protocol):
 
 
 class GatewaySite:
-    """One cluster, with the gateway's users. `actions` may block; None turns actions off."""
+    """One cluster, with the gateway's users. Without `actions`, it changes nothing."""
 
     kubernetes = False
 
     def __init__(
-        self, backends: Backends, status: Status, actions: Callable[[], Actions] | None
+        self,
+        backends: Backends,
+        status: Status,
+        actions: Actions | None,
+        maintenance: Callable[[], Maintenance] = Maintenance,
     ) -> None:
+        self._maintenance = maintenance
         self._backends = backends
         self._monitor = Monitor(backends.own.driver, status)
         self._actions = actions
@@ -118,6 +126,11 @@ class GatewaySite:
         await self.backend(request)
         return self._monitor
 
+    async def maintenance(self, request: web.Request) -> Maintenance:
+        """It is part of the overview."""
+        await self.backend(request)
+        return self._maintenance()
+
     async def backend(self, request: web.Request) -> Backend:
         """The same backend that the user gets through etcd's API."""
         caller = caller_of(request.cookies.get(COOKIE, ""), request.transport)
@@ -142,4 +155,4 @@ class GatewaySite:
                 "this gateway cannot change the cluster. For a local cluster, start the gateway "
                 "with `--actions`. On Kubernetes, use the operator's console",
             )
-        return await asyncio.to_thread(self._actions)
+        return self._actions

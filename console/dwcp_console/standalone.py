@@ -13,7 +13,7 @@ from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
-from dwcp_runtime.http_server import HttpServer, runner_of
+from dwcp_runtime.http_server import HttpServer, redirect_to, runner_of
 
 
 async def serve(
@@ -42,7 +42,8 @@ async def serve(
     stop = stop_on_signal()
     async with opened_site as site:
         app = web.Application(client_max_size=BODY_BYTES_MAX)
-        app.router.add_get("/", _redirect)
+        app.router.add_get("/", redirect_to(prefix) if prefix == PREFIX else _explain_address)
+        app.router.add_get(prefix, redirect_to(prefix))
         app.router.add_get("/readyz", readyz)
         app.router.add_get("/metrics", scrape)
         app.add_subapp(prefix, Console(site).application())
@@ -55,5 +56,10 @@ async def serve(
             await server.close()
 
 
-async def _redirect(_request: web.Request) -> web.Response:
-    raise web.HTTPFound(f"{PREFIX}/")
+async def _explain_address(_request: web.Request) -> web.Response:
+    """A redirect would give the secret path, and so the user's rights, to all local users."""
+    text = (
+        "The console's address contains a key, so that other users of this machine cannot use "
+        "it.\nOpen the address that `kubectl dwcp console` has printed in your terminal.\n"
+    )
+    return web.Response(text=text, status=403)

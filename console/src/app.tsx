@@ -2,21 +2,19 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { Actions } from "./actions";
-import { CLUSTER, call, useLoaded, useStream } from "./api";
+import { CLUSTER, call, useLoaded } from "./api";
 import { Clusters } from "./clusters";
 import { Data } from "./data";
 import { Documents } from "./documents";
 import { Evidence } from "./evidence";
-import { duration } from "./format";
 import { Overview } from "./overview";
 import { Loading, Notice } from "./parts";
 import { useRoute } from "./route";
-import type { Update, Session } from "./types";
+import type { Session } from "./types";
 import { Users } from "./users";
 
 const PAGES = { overview: "Overview", data: "Data", documents: "Documents", users: "Users", evidence: "Evidence", actions: "Actions" };
 const RETRY_MS = 3000;
-const STALE_MS = 3000;
 
 export function App() {
   const site = useLoaded<{ kubernetes: boolean }>("site");
@@ -82,7 +80,7 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
         {needsClient && !session && !problem && <Loading />}
         {needsClient && problem && <Notice>{problem} This page tries again by itself.</Notice>}
         {needsClient && session?.client === "" && <Notice tone="info">You need the right to read the Secret of one of this cluster’s clients.</Notice>}
-        {page === "overview" && <Live />}
+        {page === "overview" && <Overview route={route} />}
         {page === "data" && session?.client && <Data route={route} session={session} />}
         {page === "documents" && session?.client && <Documents route={route} />}
         {page === "users" && session?.client && <Users session={session} />}
@@ -91,35 +89,6 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
       </main>
     </>
   );
-}
-
-function Live() {
-  const [update, setUpdate] = useState<Update | null>(null);
-  const { open, problem } = useStream<Update>("overview", setUpdate);
-  if (problem) return <Notice>{problem}</Notice>;
-  if (update === null) return <p class="empty">Asking the members…</p>;
-  return (
-    <>
-      <Fresh open={open} atMs={update.atMs} />
-      <Overview update={update} />
-    </>
-  );
-}
-
-/** Warns when the figures are stale. */
-function Fresh({ open, atMs }: { open: boolean; atMs: number }) {
-  const heard = useRef(0);
-  const [now, setNow] = useState(Date.now());
-  useEffect(() => {
-    heard.current = Date.now();
-  }, [atMs]);
-  useEffect(() => {
-    const timer = window.setInterval(() => setNow(Date.now()), 1000);
-    return () => window.clearInterval(timer);
-  }, []);
-  const age = now - heard.current;
-  if (open || age < STALE_MS) return null;
-  return <Notice tone="warn">The server doesn’t answer. What you see is {duration(age)} old.</Notice>;
 }
 
 function Who({ session }: { session: Session }) {

@@ -65,7 +65,7 @@ function Table({ rows }: { rows: ClusterRow[] }) {
               </td>
               <td>{row.ready ?? "–"}</td>
               <td>{row.mode ?? "–"}</td>
-              <td>{row.primary ?? "–"}</td>
+              <td>{row.leader ?? "–"}</td>
             </tr>
           ))}
         </tbody>

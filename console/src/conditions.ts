@@ -1,7 +1,7 @@
 // Which conditions need attention, in the reader's words, and what to do next.
 
 import type { Tone } from "./parts";
-import type { Condition, Overview } from "./types";
+import type { Condition, Overview, State } from "./types";
 import { plural } from "./format";
 
 export interface Banner {
@@ -13,39 +13,47 @@ export interface Banner {
 }
 
 /** The cluster's health in a few words. */
-export function health(seen: Overview): Banner {
-  const voting = seen.members.filter((member) => member.state === "voting").length;
+export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "next"> {
+  const having = (state: State) => seen.members.filter((member) => member.state === state);
+  const voting = having("voting").length;
   const total = seen.members.length;
-  const missing = total - voting;
-  const names = seen.members.map((member) => member.name);
-  const liars = seen.agreed.convicted.map((one) => one.member).filter((name) => names.includes(name)); // until they are replaced
-  const honest = seen.members.filter((member) => member.state === "voting" && !liars.includes(member.name));
-  const spare = honest.length - seen.quorum;
-  const votes = `${voting} of ${total} members vote`;
-  if (voting < seen.quorum) {
-    return {
-      tone: "bad",
-      title: "Writes have stopped",
-      message: `${votes}, and ${seen.quorum} are needed.`,
-      next: "Bring members back. No data is lost.",
-    };
+  const missing = total - voting - having("unknown").length;
+  const liars = seen.agreed.convicted.filter((name) => seen.members.some((member) => member.name === name)); // until they are replaced
+  const spare = having("voting").filter((member) => !liars.includes(member.name)).length - seen.quorum;
+  const votes = `${voting} of ${plural(total, "member")} ${voting === 1 ? "votes" : "vote"}`;
+  const reason = conditions.find((one) => one.type === "Available" && one.status === "False")?.reason;
+  if (having("down").length === total) {
+    if (reason === "Hibernated") return { tone: "calm", title: "Hibernated", message: "The members are stopped on purpose." };
+    return { tone: "bad", title: "No member answers", message: "They are down, or the console cannot reach them." };
+  }
+  if (total - missing < seen.quorum) {
+    return { tone: "bad", title: "Writes have stopped", message: `${votes}, and ${seen.quorum} must.` };
+  }
+  if (voting + missing < total) {
+    return { tone: "calm", title: "Asking the members", message: `So far, ${votes}.` };
+  }
+  if (seen.agreed.store?.corrupt) {
+    return { tone: "bad", title: "Requests fail", message: "The alarm CORRUPT is raised." };
   }
   if (seen.agreed.store?.full) {
-    return { tone: "bad", title: "The store is full", message: `Reads and deletes go on: ${votes}.`, next: "Delete keys, or raise the quota." };
+    return { tone: "bad", title: "The store is full", message: `Reads and deletes go on: ${votes}.` };
   }
-  const more = spare <= 0 ? "No other member may fail." : `${plural(spare, missing > 0 ? "more member" : "member")} may fail.`;
+  if (reason === "RequestsFail") return { tone: "bad", title: "Requests fail", message: `${votes}, but the last test request failed.` };
+  if (seen.agreed.leader === null) {
+    return { tone: "warn", title: "Choosing a leader", message: `${votes}. Writes wait until there is a leader.` };
+  }
+  const more = spare <= 0 ? `No ${total > 1 ? "other " : ""}member may fail.` : `${plural(spare, missing > 0 ? "more member" : "member")} may fail.`;
   if (liars.length > 0) {
-    return { tone: "bad", title: "A member has lied", message: `${votes}. ${more}`, next: "See the evidence." };
+    return { tone: "bad", title: "A member has lied", message: `${votes}. ${more}` };
   }
   if (missing > 0) {
     return {
       tone: "warn",
       title: missing === 1 ? "One member is missing" : `${missing} members are missing`,
       message: `Reads and writes go on: ${votes}. ${more}`,
-      next: "",
     };
   }
-  return { tone: "good", title: "Healthy", message: `All ${total} members vote. ${more}`, next: "" };
+  return { tone: "good", title: "Healthy", message: `${total > 1 ? `All ${total} members vote` : "The only member votes"}. ${more}` };
 }
 
 /** By type, status and, where it matters, reason. */
@@ -55,15 +63,51 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "A member has lost its disk",
     next: "Nothing to do while a quorum votes: a new member takes this one’s place.",
   },
-  "Available False StoreFull": {
+  "StoreFull True": {
     tone: "bad",
     title: "The store is full",
-    next: "Delete keys, or raise the quota. Writes then resume by themselves.",
+    next: "Writes resume by themselves when there is space again.",
   },
   "StoreFull False NearlyFull": {
     tone: "warn",
     title: "The store is nearly full",
     next: "At 94% of the quota, the store refuses writes.",
+  },
+  "StoreFull False DiskLow": {
+    tone: "warn",
+    title: "A disk is nearly full",
+    next: "If too many members run low on space, the store refuses writes.",
+  },
+  "Ready False NotSupervised": {
+    tone: "warn",
+    title: "Nobody repairs this cluster",
+    next: "Members that fail are not restarted, and actions wait. See what to do:",
+    command: "dwcp status",
+  },
+  "Encrypted False": {
+    tone: "warn",
+    title: "Some connections are not encrypted",
+    next: "Answers are signed, but anyone on the network can read keys and values until these members are replaced.",
+  },
+  "Degraded True CertificateExpiring": {
+    tone: "warn",
+    title: "A certificate expires soon",
+    next: "The renewed certificate takes effect without a restart.",
+  },
+  "Degraded True CertificateInvalid": {
+    tone: "bad",
+    title: "A certificate is not valid",
+    next: "The renewed certificate takes effect without a restart.",
+  },
+  "Available False Hibernated": {
+    tone: "info",
+    title: "The cluster is hibernated",
+    next: "Its data stays on the volumes.",
+  },
+  "QuorumAtRisk True QuorumLost": {
+    tone: "bad",
+    title: "Too few members vote",
+    next: "Don’t restart the members that still vote.",
   },
   "Available False StartingMembers": {
     tone: "info",
@@ -95,7 +139,7 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
   "Degraded True": {
     tone: "warn",
     title: "A member needs attention",
-    next: "The cluster restarts members by itself. If this stays for a minute, read the member’s log:",
+    next: "The cluster restarts members by itself. If this stays for a minute, see the details:",
     command: "dwcp status",
   },
   "QuorumAtRisk True": {
@@ -135,18 +179,21 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
   },
 };
 
-/** A banner for each condition that people should know of, the worst first. */
-export function banners(conditions: Condition[]): Banner[] {
+/** A banner for each condition that people should know of, the worst first. `cluster` is given on Kubernetes. */
+export function banners(conditions: Condition[], cluster: string | null): Banner[] {
+  const [namespace, name] = cluster?.split("/") ?? [];
+  const fitting = (command?: string) => (cluster && command === "dwcp status" ? `kubectl describe dwcp ${name} -n ${namespace}` : command);
   const order: Tone[] = ["bad", "warn", "info"];
-  // Progressing repeats the cause of a member that cannot start. "Nothing to do" would be wrong then.
+  // Progressing repeats the cause of a member that cannot start, or waits for it. "Nothing to do" would be wrong then.
   const problem = conditions.find((one) => one.type === "Degraded" && one.status === "True");
   return conditions
-    .filter((one) => one.type !== "Progressing" || one.reason !== problem?.reason)
+    .filter((one) => one.type !== "Progressing" || !problem || (one.reason !== problem.reason && !one.message.startsWith("waiting")))
+    .filter((one) => one.type !== "Available" || one.reason !== "StoreFull") // the condition StoreFull says more
     .flatMap((one) => {
-      const name = `${one.type} ${one.status}`;
-      const advice = ADVICE[`${name} ${one.reason}`] ?? ADVICE[name];
+      const state = `${one.type} ${one.status}`;
+      const advice = ADVICE[`${state} ${one.reason}`] ?? ADVICE[state];
       const message = one.message.replace(/^[a-z]+(?= )/, (word) => word.charAt(0).toUpperCase() + word.slice(1));
-      return advice ? [{ ...advice, message }] : [];
+      return advice ? [{ ...advice, message, command: fitting(advice.command) }] : [];
     })
     .sort((a, b) => order.indexOf(a.tone) - order.indexOf(b.tone));
 }

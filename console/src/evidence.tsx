@@ -85,7 +85,7 @@ export function Evidence() {
 function Case({ proof }: { proof: Proof }) {
   const [first, second] = proof.statements.map((one) => read(bytesOf(one.message))) as [Statement, Statement];
   const same = first.index === second.index;
-  const where = `entry ${count(first.index)} of view ${first.view}`;
+  const where = `entry ${count(first.index)} of term ${first.view}`;
   const rule = same
     ? `An honest member signs only one such statement about ${where}. ${proof.member} signed two different ones.`
     : `An honest leader continues its own log. ${proof.member} signed ${where}, and then an entry that doesn’t follow it.`;
@@ -122,7 +122,7 @@ function StatementView(props: { title: string; proof: Proof; signed: Signed; oth
         <dd>{KINDS[statement.kind] ?? statement.kind}</dd>
         <dt>Where</dt>
         <dd>
-          epoch {statement.epoch}, view {statement.view}, log entry {count(statement.index)}
+          epoch {statement.epoch}, term {statement.view}, log entry {count(statement.index)}
         </dd>
         {statement.claims.map(([name, value]) => (
           <>

@@ -57,19 +57,20 @@ export function shown(base64: string, cut = false): string {
   return textOf(base64, cut) ?? `0x${hexOf(bytesOf(base64))}`;
 }
 
-export function size(bytes: number | null): string {
-  if (bytes === null) return "–";
-  const units = ["B", "kB", "MB", "GB", "TB"];
+/** In the units of the manifest and of the commands. */
+export function size(bytes: number | null | undefined): string {
+  if (bytes == null) return "–";
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let unit = 0;
-  while (bytes >= 1000 && unit < units.length - 1) {
-    bytes /= 1000;
+  while (bytes >= 1024 && unit < units.length - 1) {
+    bytes /= 1024;
     unit++;
   }
   return `${unit === 0 || bytes >= 100 ? Math.round(bytes) : bytes.toFixed(1)} ${units[unit]}`;
 }
 
-export function count(number: number): string {
-  return number.toLocaleString("en-US");
+export function count(number: number | null | undefined): string {
+  return number?.toLocaleString("en-US") ?? "–";
 }
 
 export function milliseconds(ms: number | null): string {
@@ -79,15 +80,20 @@ export function milliseconds(ms: number | null): string {
 
 /** How long ago, in the largest unit that fits. */
 export function duration(ms: number): string {
-  const seconds = Math.round(ms / 1000);
+  if (Number.isNaN(ms)) return "–";
+  const seconds = Math.max(0, Math.round(ms / 1000));
   if (seconds < 90) return `${seconds} s`;
   if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
   if (seconds < 172800) return `${Math.round(seconds / 3600)} h`;
-  return `${Math.round(seconds / 86400)} days`;
+  return `${count(Math.round(seconds / 86400))} days`;
 }
 
 export function clock(ms: number): string {
   return new Date(ms).toLocaleTimeString("en-GB");
+}
+
+export function day(ms: number): string {
+  return new Date(ms).toLocaleDateString("en-GB", { day: "numeric", month: "short", year: "numeric" });
 }
 
 export function plural(number: number, one: string, many = `${one}s`): string {

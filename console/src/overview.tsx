@@ -1,39 +1,74 @@
-// The first page: the cluster's health, members, protocol and timeline.
+// The first page: the cluster's health, history, members and timeline. With ?member=NAME, one member.
 
-import { useState } from "preact/hooks";
-import { Chart, LinkTable, Links, smooth } from "./charts";
+import { useEffect, useRef, useState } from "preact/hooks";
+import { CLUSTER, useStream } from "./api";
 import { type Banner, banners, health } from "./conditions";
-import { clock, count, duration, milliseconds, plural, size } from "./format";
-import { Command, Panel, Prose, Scroll, Sign, type Tone } from "./parts";
-import type { ClusterEvent, Member, Update, Overview as Seen } from "./types";
+import { count, duration, milliseconds } from "./format";
+import { History } from "./history";
+import { LinkTable, Links } from "./links";
+import { Maintenance } from "./maintenance";
+import { MemberPage, Members } from "./members";
+import { Command, Notice, Panel, Prose, Scroll, Sign } from "./parts";
+import type { Route } from "./route";
+import { Timeline } from "./timeline";
+import type { Update, Overview as Seen } from "./types";
 
-const EVENTS_SHORT = 8;
+const STALE_MS = 3000;
 
-export function Overview({ update }: { update: Update }) {
-  const seen = update.overview;
+export function Overview({ route }: { route: Route }) {
+  const member = route.query.get("member") ?? "";
+  const [seconds, choose] = useState(3600);
+  const [last, setLast] = useState<{ update: Update; member: string; heardMs: number } | null>(null);
+  const path = `overview?span=${seconds}&member=${encodeURIComponent(member)}`;
+  const { problem } = useStream<Update>(path, (update) => setLast({ update, member, heardMs: Date.now() }));
+  const shown = useRef(member);
+  useEffect(() => {
+    if (shown.current !== member) document.getElementById("main")?.focus();
+    shown.current = member;
+  }, [member]);
+  if (problem) return <Notice>{problem}</Notice>;
+  if (last?.member !== member) return <p class="empty" aria-busy="true">Asking the members…</p>;
+  const { update } = last;
+  const span = { seconds, choose };
   return (
     <>
-      <Health update={update} />
-      <Banners items={banners(update.conditions)} />
-      <div class="columns">
-        <div>
-          <Members seen={seen} nowMs={update.atMs} />
-          <Timeline events={update.events} />
-        </div>
-        <div>
-          <Throughput update={update} />
-          <Network seen={seen} />
-        </div>
-      </div>
+      <Stale heardMs={last.heardMs} />
+      {member ? (
+        <MemberPage name={member} update={update} span={span} />
+      ) : (
+        <>
+          <Health update={update} />
+          <Banners items={banners(update.conditions, CLUSTER)} />
+          <Maintenance update={update} />
+          <History update={update} span={span} />
+          <div class="columns">
+            <div>
+              <Members seen={update.overview} nowMs={update.atMs} />
+              <Timeline events={update.events} nowMs={update.atMs} />
+            </div>
+            {update.overview.members.length > 1 && <Network seen={update.overview} />}
+          </div>
+        </>
+      )}
     </>
   );
 }
 
+/** Warns when the figures are old, also if the server hangs and keeps the connection open. */
+function Stale({ heardMs }: { heardMs: number }) {
+  const [now, setNow] = useState(0);
+  useEffect(() => {
+    const timer = window.setInterval(() => document.hidden || setNow(Date.now()), 1000);
+    return () => window.clearInterval(timer);
+  }, []);
+  if (now - heardMs < STALE_MS) return null;
+  return <Notice tone="warn">The server doesn’t answer. What you see is {duration(now - heardMs)} old.</Notice>;
+}
+
 function Health({ update }: { update: Update }) {
   const { agreed, protocol } = update.overview;
-  const state = health(update.overview);
-  const name = protocol === "raft" ? "Raft" : "PBFT";
-  const reason = update.modeReason.replace(/^\w+: /, "");
+  const state = health(update.overview, update.conditions);
+  const reason = update.modeReason || (agreed.rttUs && `${milliseconds(agreed.rttUs / 1000)} to a quorum`);
   return (
     <section class={`health ${state.tone}`} aria-label="Health">
       <div class="verdict" role="status">
@@ -46,17 +81,17 @@ function Health({ update }: { update: Update }) {
       <dl class="facts">
         <div>
           <dt>Protocol</dt>
-          <dd>{name}</dd>
+          <dd>{protocol === "raft" ? "Raft" : "PBFT"}</dd>
           <dd class="why">
             {agreed.mode ? `${agreed.mode} mode` : "mode unknown"}
             {reason && `: ${reason}`}
           </dd>
         </div>
         <div>
-          <dt>{protocol === "raft" ? "Leader" : "Primary"}</dt>
-          <dd>{agreed.leader ?? "being chosen"}</dd>
+          <dt>Leader</dt>
+          <dd>{agreed.leader ?? (agreed.epoch === null ? "unknown" : "none")}</dd>
           <dd class="why">
-            epoch {agreed.epoch ?? "–"}, {protocol === "raft" ? "term" : "view"} {agreed.view ?? "–"}
+            epoch {count(agreed.epoch)}, term {count(agreed.term)}
           </dd>
         </div>
         <div>
@@ -64,15 +99,6 @@ function Health({ update }: { update: Update }) {
           <dd class="number">{count(agreed.revision)}</dd>
           <dd class="why">log entry {count(agreed.finalIndex)}</dd>
         </div>
-        {agreed.store && (
-          <div>
-            <dt>Data</dt>
-            <dd class="number">{size(agreed.store.dataBytes)}</dd>
-            <dd class="why">
-              {Math.round((100 * agreed.store.dataBytes) / agreed.store.quotaBytes)}% of the quota of {size(agreed.store.quotaBytes)}
-            </dd>
-          </div>
-        )}
       </dl>
     </section>
   );
@@ -100,61 +126,6 @@ function Banners({ items }: { items: Banner[] }) {
   );
 }
 
-const TONES: Record<Member["state"], Tone> = { voting: "good", "not-voting": "warn", down: "bad" };
-const STATES: Record<Member["state"], string> = { voting: "Votes", "not-voting": "Doesn’t vote", down: "Down" };
-
-function Members({ seen, nowMs }: { seen: Seen; nowMs: number }) {
-  const leads = seen.protocol === "raft" ? "leader" : "primary";
-  const liars = new Set(seen.agreed.convicted.map((one) => one.member));
-  return (
-    <Panel title="Members" class="members" aside={<span>{plural(seen.members.length, "member")}, {seen.faults} may fail</span>}>
-      <Scroll label="Members">
-        <table>
-          <thead>
-            <tr>
-              <th scope="col">Member</th>
-              <th scope="col">State</th>
-              <th scope="col" class="number">Behind</th>
-              <th scope="col" class="number wide">Log</th>
-              <th scope="col" class="number wide">Disk free</th>
-              <th scope="col" class="number">Last contact</th>
-              <th scope="col" class="number wide">Running for</th>
-            </tr>
-          </thead>
-          <tbody>
-            {seen.members.map((member) => (
-              <tr key={member.name} class={member.state}>
-                <th scope="row">
-                  {member.name}
-                  {member.role && <small>{member.name === seen.agreed.leader ? <b>{leads}</b> : member.role}</small>}
-                </th>
-                <td>
-                  <span class="state">
-                    <Sign tone={liars.has(member.name) ? "bad" : TONES[member.state]} />
-                    {liars.has(member.name) ? <a href="#/evidence">Lied</a> : STATES[member.state]}
-                  </span>
-                  {member.state !== "voting" && member.reason && <small>{member.reason}</small>}
-                  {member.state === "voting" && member.suspicion && !liars.has(member.name) && <small>others say: {member.suspicion}</small>}
-                </td>
-                <td class="number">{member.lag === null ? "–" : member.lag === 0 ? "0" : plural(member.lag, "entry", "entries")}</td>
-                <td class="number wide">{size(member.logBytes)}</td>
-                <td class="number wide">{size(member.diskFreeBytes)}</td>
-                <td class="number">{contact(member.lastContactMs)}</td>
-                <td class="number wide">{member.startedAt ? duration(nowMs - Date.parse(member.startedAt)) : "–"}</td>
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </Scroll>
-    </Panel>
-  );
-}
-
-function contact(ms: number | null): string {
-  if (ms === null) return "never";
-  return ms < 2000 ? "now" : `${duration(ms)} ago`;
-}
-
 function Network({ seen }: { seen: Seen }) {
   return (
     <Panel title="Links" class="network" aside={<span>round trips</span>}>
@@ -172,77 +143,6 @@ function Network({ seen }: { seen: Seen }) {
             <LinkTable seen={seen} />
           </Scroll>
         </details>
-      )}
-    </Panel>
-  );
-}
-
-function Throughput({ update }: { update: Update }) {
-  const writes = smooth(update.samples.map((sample) => sample.writesPerS), 4);
-  const latency = update.samples.map((sample) => sample.commitMs);
-  const times = update.samples.map((sample) => sample.atMs - update.atMs);
-  const last = latency.findLast((value) => value !== null) ?? null;
-  return (
-    <Panel title="Load" class="load" aside={<span>last two minutes</span>}>
-      <div class="charts">
-        <figure>
-          <figcaption>
-            <b>{count(Math.round(writes.at(-1) ?? 0))}</b> writes/s
-          </figcaption>
-          <Chart label="Writes per second" values={writes} times={times} unit="/s" />
-        </figure>
-        <figure>
-          <figcaption>
-            <b>{milliseconds(last)}</b> to commit <span class="why">median</span>
-          </figcaption>
-          <Chart label="Commit latency" values={latency} times={times} unit=" ms" />
-        </figure>
-      </div>
-    </Panel>
-  );
-}
-
-const EVENT_NAMES: Record<ClusterEvent["kind"], string> = {
-  epoch: "Epoch",
-  view: "Leader",
-  mode: "Mode",
-  member: "Member",
-  evidence: "Evidence",
-};
-
-/** Newest first. Consecutive leader changes become one event, so that they don't hide the others. */
-function grouped(events: ClusterEvent[]): ClusterEvent[] {
-  const merged: ClusterEvent[] = [];
-  let leaders = 0;
-  for (const [at, event] of events.entries()) {
-    leaders = event.kind === "view" ? leaders + 1 : 0;
-    if (event.kind === "view" && events[at + 1]?.kind === "view") continue;
-    merged.unshift(leaders > 1 ? { ...event, text: `${event.text}, after ${leaders} changes` } : event);
-  }
-  return merged;
-}
-
-function Timeline({ events }: { events: ClusterEvent[] }) {
-  const [all, setAll] = useState(false);
-  const newest = grouped(events);
-  const shown = all ? newest : newest.slice(0, EVENTS_SHORT);
-  return (
-    <Panel title="Timeline" class="timeline" aside={<span>newest first</span>}>
-      <ol>
-        {shown.map((event, at) => (
-          <li key={newest.length - at} class={event.kind}>
-            <time dateTime={event.atMs === null ? undefined : new Date(event.atMs).toISOString()}>
-              {event.atMs === null ? "earlier" : clock(event.atMs)}
-            </time>
-            <span class="kind">{EVENT_NAMES[event.kind]}</span>
-            <span>{event.text}</span>
-          </li>
-        ))}
-      </ol>
-      {newest.length > EVENTS_SHORT && (
-        <button type="button" class="quiet" onClick={() => setAll(!all)}>
-          {all ? "Show fewer" : `Show all ${newest.length}`}
-        </button>
       )}
     </Panel>
   );

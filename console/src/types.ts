@@ -1,21 +1,31 @@
 // What the gateway sends (console/dwcp_console). Bytes are base64, times in the unit of their name.
 
-export type State = "voting" | "not-voting" | "down";
+export type State = "voting" | "not-voting" | "down" | "unknown";
+
+/** What a member says about itself. */
+export interface OwnReport {
+  lag: number;
+  epoch: number | null;
+  term: number | null;
+  revision: number;
+  appliedIndex: number;
+  stableCheckpoint: number;
+  pendingRequests: number;
+  logBytes: number;
+  disk: { usedBytes: number; freeBytes: number; stateBytes: number; isLow: boolean } | null;
+  clockSkewMs: number | null;
+  leaderChanges: Record<string, number>;
+  version: string;
+  startedAt: string;
+}
 
 export interface Member {
   name: string;
   address: string;
   state: State;
   reason: string | null;
-  role: string;
-  lag: number | null;
-  appliedIndex: number | null;
-  logBytes: number | null;
-  diskFreeBytes: number | null;
   lastContactMs: number | null;
-  version: string;
-  startedAt: string;
-  suspicion: string | null;
+  report: OwnReport | null;
 }
 
 export interface Link {
@@ -26,11 +36,12 @@ export interface Link {
   loss: number | null;
 }
 
-export interface Conviction {
-  member: string;
-  kind: string;
-  view: number;
-  index: number;
+export interface Store {
+  sizeBytes: number;
+  dataBytes: number;
+  quotaBytes: number;
+  full: boolean;
+  corrupt: boolean;
 }
 
 export interface Overview {
@@ -38,35 +49,36 @@ export interface Overview {
   namespace: string;
   trust: string;
   protocol: "raft" | "pbft";
-  forced: boolean;
-  faults: number;
   quorum: number;
   agreed: {
     epoch: number | null;
-    view: number | null;
+    term: number | null;
     leader: string | null;
     mode: string | null;
-    revision: number;
-    finalIndex: number;
+    revision: number | null;
+    finalIndex: number | null;
     commitMs: number | null;
     rttUs: number | null;
-    convicted: Conviction[];
-    store: { sizeBytes: number; dataBytes: number; quotaBytes: number; full: boolean } | null;
+    convicted: string[];
+    store: Store | null;
   };
   members: Member[];
   links: Link[];
 }
 
-export interface Sample {
-  atMs: number;
-  writesPerS: number;
-  commitMs: number | null;
-}
-
 export interface ClusterEvent {
   atMs: number | null;
-  kind: "epoch" | "view" | "mode" | "member" | "evidence";
+  kind: "epoch" | "leader" | "mode" | "member" | "evidence";
   text: string;
+  members: string[];
+}
+
+export interface Maintenance {
+  backup: { time: string; revision: number; sizeBytes: number } | null;
+  backupsUnknown: string;
+  failingBackups: string[];
+  certificates: { name: string; expires: string; renewBy: string }[];
+  pinned: boolean;
 }
 
 export interface Condition {
@@ -79,10 +91,11 @@ export interface Condition {
 export interface Update {
   atMs: number;
   overview: Overview;
-  samples: Sample[];
+  charts: { agesMs: number[]; series: Record<string, (number | null)[]> };
   events: ClusterEvent[];
   conditions: Condition[];
   modeReason: string;
+  places: Record<string, [node: string | null, zone: string | null]>;
 }
 
 export interface Right {
@@ -196,5 +209,5 @@ export interface ClusterRow {
   summary: string | null;
   ready: string | null;
   mode: string | null;
-  primary: string | null;
+  leader: string | null;
 }

@@ -124,3 +124,13 @@ def _charged(
             yield awaited
         except BaseException as thrown:  # noqa: BLE001 passed on to the handler
             error = thrown
+
+
+def redirect_to(prefix: str) -> Handler:
+    """A handler that sends a browser to the page at `prefix`, with the same query."""
+
+    async def redirect(request: web.Request) -> web.Response:
+        address = request.rel_url.with_path(f"{prefix}/", keep_query=True)
+        return web.Response(status=302, headers={"Location": str(address)})
+
+    return redirect

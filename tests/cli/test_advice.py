@@ -61,6 +61,7 @@ NOT_FOLLOWED = {
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/wire/records.py: migrate",
+        "console/standalone.py: kubectl console",
         "gateway/auth/passwords.py: gateway user",
         "operator/backups/encryption.py: backup keygen",
         "operator/diagnostics/report.py: report",

@@ -46,6 +46,14 @@ async def test_the_page_and_the_overview_are_served(http: aiohttp.ClientSession)
     assert await call(http, "evidence") == (200, [])
 
 
+@pytest.mark.parametrize("path", ["/", "/console"])
+async def test_the_port_leads_to_the_console(
+    http: aiohttp.ClientSession, console: str, path: str
+) -> None:
+    async with http.get(f"{path}?cluster=a") as page:
+        assert (page.status, str(page.url)) == (200, f"{console}?cluster=a")
+
+
 async def test_an_edit_of_an_old_revision_is_refused(http: aiohttp.ClientSession) -> None:
     edit = {"key": b64("colour"), "seen": 0}
     assert (await call(http, "edit", edit | {"value": b64("blue")}))[0] == 200

@@ -2,28 +2,9 @@
 
 from __future__ import annotations
 
-import msgspec
-
-from dwcp.wire.status import EvidenceSummary, PeerView, StatusView
-from dwcp_console.overview import Observation, Overview, changes, fill_gaps, overview
-from support.client.members import Members
-
-RECORD = Members().genesis
-NAMES = [member.name for member in RECORD.members]
-
-
-def report(name: str, **other: object) -> StatusView:
-    peers = tuple(PeerView(n, connected=True, rtt_us=1000) for n in NAMES if n != name)
-    fields = {"epoch": 0, "view": 1, "primary": NAMES[0], "mode": "Internet", "ready": True}
-    return StatusView(name=name, peers=peers, **(fields | other))  # type: ignore[arg-type]
-
-
-def overview_of(*reports: StatusView) -> Overview:
-    observations = {one.name: Observation(one, 0) for one in reports}
-    observations |= {
-        name: Observation(None, None, "not reachable") for name in NAMES if name not in observations
-    }
-    return overview(RECORD, observations)
+from dwcp.wire.status import EvidenceSummary, ModesView, NetworkView, PeerView
+from dwcp_console.overview import TEXT_CHARS_MAX
+from support.console.reports import NAMES, overview_of, report
 
 
 def test_one_liar_cannot_change_the_agreed_values() -> None:
@@ -39,34 +20,48 @@ def test_one_liar_cannot_change_the_agreed_values() -> None:
         evidence=(EvidenceSummary(NAMES[0], "equivocation", 1, 1),),
     )
     agreed = overview_of(*honest, lie).agreed
-    assert (agreed.epoch, agreed.view, agreed.leader) == (0, 1, NAMES[0])
+    assert (agreed.epoch, agreed.term, agreed.leader) == (0, 1, NAMES[0])
     assert (agreed.mode, agreed.revision, agreed.final_index) == ("Internet", 7, 9)
     assert agreed.convicted == ()
 
 
+def test_a_liar_cannot_revive_an_old_term_or_inflate_the_round_trip() -> None:
+    newer = [report(name, view=2, primary=NAMES[2]) for name in NAMES[2:]]
+    assert overview_of(report(NAMES[0]), report(NAMES[1]), *newer).agreed.leader == NAMES[2]
+    reports = (
+        report(name, modes=ModesView(network=NetworkView(rtt_us), commit_ms=1e308))
+        for name, rtt_us in zip(NAMES, (10**400, 900), strict=False)
+    )
+    agreed = overview_of(*reports).agreed
+    assert (agreed.rtt_us, agreed.commit_ms) == (900, None)
+
+
+def test_only_several_members_can_say_that_another_does_not_vote() -> None:
+    accusing = (PeerView(NAMES[0], suspicion="silent"),) * 3
+    for count, state in ((1, "voting"), (2, "not-voting")):
+        others = (report(name, peers=accusing) for name in NAMES[1 : 1 + count])
+        assert overview_of(report(NAMES[0]), *others).members[0].state == state
+
+
+def test_the_texts_of_a_member_are_cut_short() -> None:
+    long = "x" * 10**5
+    shown = overview_of(report(NAMES[0], reason=long, version=long, started_at=long))
+    assert len(repr(shown.members[0])) < 5 * TEXT_CHARS_MAX
+
+
+def test_too_few_reports_give_no_figures() -> None:
+    agreed = overview_of(report(NAMES[0], revision=7)).agreed
+    assert (agreed.revision, agreed.leader) == (None, None)
+
+
 def test_evidence_from_two_members_shows_a_liar_as_convicted() -> None:
-    proof = EvidenceSummary(NAMES[0], "equivocation", 1, 1)
-    shown = overview_of(*(report(name, evidence=(proof,)) for name in NAMES[1:3]))
-    assert shown.agreed.convicted == (proof,)
+    proofs = [EvidenceSummary(NAMES[0], "equivocation", 1, index) for index in (1, 2)]
+    assert overview_of(report(NAMES[1], evidence=tuple(proofs))).agreed.convicted == ()
+    shown = overview_of(*(report(NAMES[n + 1], evidence=(proofs[n],)) for n in range(2)))
+    assert shown.agreed.convicted == (NAMES[0],)
 
 
 def test_a_member_that_is_down_has_no_links() -> None:
     shown = overview_of(*(report(name) for name in NAMES[1:]))
     assert [member.state for member in shown.members] == ["down", "voting", "voting", "voting"]
     assert [(link.a, link.b) for link in shown.links if not link.up] == [(0, 1), (0, 2), (0, 3)]
-
-
-def test_the_timeline_shows_each_change_once() -> None:
-    first = overview_of(*(report(name) for name in NAMES))
-    disagree = fill_gaps(
-        first, overview_of(report(NAMES[1], view=2, primary=NAMES[1]), report(NAMES[2]))
-    )
-    after = fill_gaps(
-        disagree, overview_of(*(report(n, view=2, primary=NAMES[1]) for n in NAMES[1:]))
-    )
-    texts = [event.text for event in changes(first, disagree, 0)]
-    assert texts == [f"{NAMES[0]} is down: not reachable", f"{NAMES[3]} is down: not reachable"]
-    texts = [event.text for event in changes(disagree, after, 0)]
-    assert texts == [f"{NAMES[1]} leads view 2", f"{NAMES[3]} votes again"]
-    assert not list(changes(after, after, 0))
-    assert msgspec.json.encode(after)

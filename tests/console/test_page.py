@@ -59,12 +59,19 @@ def test_a_lost_member_is_shown_with_advice(
     table = page.get_by_role("region", name="Members")
     expect(table.get_by_role("row")).to_have_count(5)
     expect(page.get_by_role("img", name="6 of 6 links are up")).to_be_visible()
-    expect(page.get_by_role("region", name="Load")).to_have_text(re.compile(r"[1-9]\d* writes/s"))
-    expect(page.get_by_role("region", name="Load")).to_have_text(re.compile(r"\d\sm?s to commit"))
+    history = page.get_by_role("region", name="History")
+    expect(history).to_have_text(re.compile(r"[1-9][\d.]* writes/s.*\d ms to commit"))
+    maintenance = page.get_by_role("region", name="Maintenance")
+    expect(maintenance).to_have_text(re.compile(r"% of the quota.*All 4 members.*None expires"))
     why = re.compile(r"(Raft|PBFT)\w+ mode: .")
     expect(page.get_by_role("region", name="Health")).to_have_text(why)
     axe(page)
-    picture(page, "console")
+    table.get_by_role("link", name="quickstart-2").click()
+    expect(page.get_by_role("region", name="Disk and clock")).to_have_text(re.compile(r"files\d"))
+    expect(page.get_by_role("main")).to_be_focused()
+    axe(page)
+    picture(page, "console-member")
+    page.go_back()
 
     cluster.lose("quickstart-2")
     began_s = time.monotonic()
@@ -77,8 +84,8 @@ def test_a_lost_member_is_shown_with_advice(
     expect(conditions).to_contain_text("A member has lost its disk")
     expect(conditions).to_contain_text("a new member takes this one’s place")
     expect(conditions).to_contain_text("No other member may fail")
+    picture(page, "console-member-lost")  # first, because the member is replaced in seconds
     axe(page)
-    picture(page, "console-member-lost")
 
     new = table.get_by_role("row", name="quickstart-4")
     expect(new).to_contain_text("Votes", timeout=90_000)
@@ -381,12 +388,13 @@ def test_actions_are_previewed_and_change_the_manifest(
 
     apply(preview(page, "Back up"), "The backup is verified")
     assert any((cluster.root / "backups").iterdir())
+    expect(overview.get_by_role("region", name="Maintenance")).to_contain_text("s ago")
 
     expect(health).to_contain_text("Healthy")
     dialog = preview(page, "Hand over leadership")
     leader = dialog.get_by_text("restarting").inner_text().split()[-1]
     apply(dialog)
-    expect(health).to_have_text(re.compile(rf"Primary(?!{leader})quickstart"))
+    expect(health).to_have_text(re.compile(rf"Leader(?!{leader})quickstart"))
 
 
 @pytest.mark.e2e

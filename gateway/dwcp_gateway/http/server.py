@@ -41,7 +41,7 @@ from dwcp_gateway.http.openapi import document
 from dwcp_gateway.json_mapping import Json, ObjectSplitter, decode_json, json_of, message_of
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY
-from dwcp_runtime.http_server import release, runner_of, take_turn, trust
+from dwcp_runtime.http_server import redirect_to, release, runner_of, take_turn, trust
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
 """Enough for a full envelope in base64, plus field names."""
@@ -77,7 +77,7 @@ class JsonServer:
     """Serves etcd's JSON API, health checks and metrics.
 
     `mounts` are further applications by path prefix, such as the web console. They must check
-    origins and rights themselves.
+    origins and rights themselves. `/` leads to the first one.
     """
 
     unary = UNARY
@@ -112,7 +112,10 @@ class JsonServer:
         app.router.add_get("/openapi.json", self._openapi)
         app.router.add_get("/metrics", self._show_metrics)
         for prefix, mounted in self._mounts.items():
+            app.router.add_get(prefix, redirect_to(prefix))
             app.add_subapp(prefix, mounted)
+        if self._mounts:
+            app.router.add_get("/", redirect_to(next(iter(self._mounts))))
         return app
 
     # --- handlers ------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ one.
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from dwcp._net.fetch_records import http_session
 from dwcp.errors import BadCluster
 from dwcp.wire.backup import PART_BYTES_MAX, BackupDamagedError, BackupHead, framed, parts_of
 from dwcp.wire.records import EpochRecord, Member
+from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
@@ -33,6 +35,8 @@ from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup.documents import LOST
+from dwcp_runtime.expiry import time_text
+from dwcp_runtime.files import replace_file
 
 _USE_VOLUMES: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
@@ -96,6 +100,7 @@ class Attempt:
         """
         if volumes is None:
             row = self._take(policy.incremental, timeout_s)
+            self._note_for_console(row)
         else:
             verified = volumes.take(self._genesis, self._file)
             row = self._store(self._catalog.next_name(self._name, time.time()), verified)
@@ -107,6 +112,14 @@ class Attempt:
         if self._warnings:
             row["warning"] = "; ".join(self._warnings)[:1500]
         return row
+
+    def _note_for_console(self, row: dict[str, object]) -> None:
+        """Only a local cluster needs a note: on Kubernetes, the DWCPBackup has a status."""
+        note = {"time": time_text(time.time()), "revision": row["revision"]}
+        with suppress(OSError):  # the backup is good without it
+            if (self._data_dir / "status.json").exists():
+                text = json.dumps(note | {"sizeBytes": row["bytes"]})
+                replace_file(self._data_dir / LAST_BACKUP_FILE, text.encode())
 
     def _take(self, incremental: int, timeout_s: float) -> dict[str, object]:
         chains = self._catalog.chains(self._name)

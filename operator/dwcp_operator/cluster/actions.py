@@ -7,7 +7,7 @@ import json
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn, get_args
+from typing import Any, Final, NoReturn
 
 import aiohttp
 import yaml
@@ -15,8 +15,9 @@ import yaml
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.actions import Action, Preview
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.offers import offers_of
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
@@ -26,18 +27,15 @@ from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
     HAND_OVER_ANNOTATION,
     REMOVE_MEMBERS_ANNOTATION,
-    ClusterSpec,
     ClusterStatus,
     DWCPCluster,
 )
 from dwcp_operator.status.progress import activities, waiting
 
 Tree = dict[str, Any]
-MODES: Final = get_args(ClusterSpec.model_fields["mode"].annotation)
 APPLIED: Final = "The change is saved. The cluster carries it out now."
 BACKUP_STEPS: Final = (
     "downloading the data from a member",
@@ -48,22 +46,6 @@ BACKUP_STEPS: Final = (
 def refuse(message: str) -> NoReturn:
     """Refuse an action that does not fit the cluster's state."""
     raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
-
-
-def offers_of(spec: ClusterSpec, members: tuple[str, ...], leader: str | None) -> list[Offer]:
-    """The actions that change the resource.
-
-    The page takes members and leader from the status, so that it does not wait for a silent member.
-    """
-    counts = range(1, rules.REPLICAS_MAX + 1)
-    sizes = tuple(str(n) for n in counts if rules.replicas_problem(n, spec.trust) is None)
-    alone = "No other member can take over." if len(members) == 1 else ""
-    return [
-        Offer("scale", sizes, str(spec.replicas)),
-        Offer("replace", members),
-        Offer("hand-over", current=leader or "", refusal=alone),
-        Offer("mode", MODES, spec.mode),
-    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +67,7 @@ class ClusterView:
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""
-        offers = offers_of(self.cluster.spec, self._members, self._agreed.primary)
+        offers = offers_of(self.cluster.spec.manifest(), self._members, self._agreed.primary)
         offer = next(one for one in offers if one.kind == action.kind)
         if offer.refusal:
             refuse(offer.refusal)

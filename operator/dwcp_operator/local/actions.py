@@ -8,14 +8,13 @@ import sys
 from pathlib import Path
 
 from dwcp._net.fetch_records import http_session
-from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.actions import Action, Preview
 from dwcp_operator.cluster.actions import (
     APPLIED,
     BACKUP_STEPS,
     ClusterView,
     Tree,
     merge,
-    offers_of,
     refuse,
     view_of,
 )
@@ -31,19 +30,11 @@ class LocalActions:
 
     def __init__(self, data_dir: Path) -> None:
         try:
-            self._layout, _, self._manifest = open_layout(data_dir)
+            self._layout = open_layout(data_dir)[0]
             self._platform = read_only_platform(self._layout)
         except (LocalError, ManifestError) as error:
             refuse(str(error))
         self._backups = self._layout.root / "backups"
-
-    async def offers(self) -> list[Offer]:
-        """All actions."""
-        status = self._platform.status
-        if status is None:
-            refuse("the cluster has not started yet")
-        members = tuple(member.name for member in status.members)
-        return [*offers_of(self._manifest.spec, members, status.leader), Offer("backup")]
 
     async def preview(self, action: Action) -> Preview:
         """Local backups have no resource."""

@@ -10,22 +10,40 @@ import argparse
 import asyncio
 import json
 import sys
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from aiohttp import web
 
-from dwcp_console.actions import Actions
+from dwcp import errors
+from dwcp.wire.codes import Code
+from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, Certificate, Maintenance
 from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewaySite
 from dwcp_gateway import process
 from dwcp_gateway.backends import Backends
+from dwcp_operator.cluster.offers import offers_by_status
 from dwcp_runtime.addresses import split_address
+from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.expiry import time_text, validity_of
 
-_ACTIONS = "dwcp_operator.local.actions"
+if TYPE_CHECKING:
+    from dwcp_operator.local.actions import LocalActions
+
+STATUS_AGE_S_MAX: Final = 30
+"""A supervisor touches its status after every round. An older one is no longer true."""
+UNSUPERVISED: Final = {
+    "type": "Ready",
+    "status": "False",
+    "reason": "NotSupervised",
+    "message": "the supervisor has stopped, or hangs",
+}
 
 
 def run(options: process.Options, *, actions: bool) -> int:
@@ -38,10 +56,9 @@ def run(options: process.Options, *, actions: bool) -> int:
 
     def mount(backends: Backends) -> dict[str, web.Application]:
         status = partial(_read_status, data_dir)
-        open_actions = partial(_open_actions, data_dir) if actions else None
-        if actions:  # this takes half a second, which the first visitor of the page would wait for
-            asyncio.get_running_loop().run_in_executor(None, import_module, _ACTIONS)
-        return {PREFIX: Console(GatewaySite(backends, status, open_actions)).application()}
+        maintenance = partial(_read_maintenance, data_dir, options.tls)
+        site = GatewaySite(backends, status, _Actions(data_dir) if actions else None, maintenance)
+        return {PREFIX: Console(site).application()}
 
     return process.run(options, mount, _print_addresses)
 
@@ -50,20 +67,65 @@ def _print_addresses(url: str) -> None:
     print(f"etcd's API, gRPC and JSON, on {url}\nConsole: {url}{PREFIX}/", flush=True)
 
 
-def _open_actions(data_dir: Path) -> Actions:
-    """Import the planner late, because gateways without actions never need it."""
-    from dwcp_operator.local.actions import LocalActions
+class _Actions:
+    """Loads the planner only for a preview: that takes a second, and most gateways need none."""
 
-    return LocalActions(data_dir)
+    def __init__(self, data_dir: Path) -> None:
+        self._data_dir = data_dir
+
+    async def offers(self) -> list[Offer]:
+        import yaml
+
+        try:
+            spec = yaml.safe_load((self._data_dir / "manifest.yaml").read_bytes())["spec"]
+            return [*offers_by_status(spec, await _read_status(self._data_dir)), Offer("backup")]
+        except (OSError, yaml.YAMLError, LookupError, TypeError):
+            message = f"{self._data_dir} has no readable manifest of a local cluster"
+            raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
+
+    async def preview(self, action: Action) -> Preview:
+        return await (await asyncio.to_thread(self._open)).preview(action)
+
+    async def apply(self, action: Action) -> str:
+        return await (await asyncio.to_thread(self._open)).apply(action)
+
+    def _open(self) -> LocalActions:
+        from dwcp_operator.local.actions import LocalActions
+
+        return LocalActions(self._data_dir)
 
 
 async def _read_status(data_dir: Path) -> Mapping[str, Any]:
-    """The status that the supervisor keeps in the data directory. Empty without a supervisor."""
+    """The status that the supervisor keeps in the data directory. Empty if there is none."""
+    path = data_dir / "status.json"
     try:
-        status: Mapping[str, Any] = json.loads((data_dir / "status.json").read_bytes())
+        status: Mapping[str, Any] = json.loads(path.read_bytes())
+        is_current = time.time() - path.stat().st_mtime < STATUS_AGE_S_MAX
     except (OSError, ValueError):
         return {}
-    return status
+    return status if is_current else {**status, "modeReason": "", "conditions": [UNSUPERVISED]}
+
+
+def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
+    """The certificates that this gateway uses and, for a local cluster, the last backup."""
+    files = {"The members' authority": (data_dir / "ca.crt", True)}
+    if tls is not None:
+        files["This gateway"] = tls.certificate, False
+    if tls is not None and tls.authority is not None:
+        files["The authority of this gateway's users"] = tls.authority, True
+    certificates = []
+    for name, (path, is_authority) in files.items():
+        with suppress(OSError):
+            if one := validity_of(path.read_bytes(), time.time(), is_authority=is_authority):
+                certificates.append(Certificate(name, *map(time_text, (one.end_s, one.renew_by_s))))
+    if not (data_dir / "status.json").exists():  # a client's directory
+        return Maintenance(certificates=tuple(certificates))
+    backup = None
+    with suppress(OSError, msgspec.DecodeError):
+        backup = msgspec.json.decode((data_dir / LAST_BACKUP_FILE).read_bytes(), type=Backup)
+    return Maintenance(
+        backup=backup, backups_unknown="", certificates=tuple(certificates), pinned=True
+    )
 
 
 def main() -> int:

@@ -15,15 +15,9 @@ from dwcp import errors
 from dwcp._net.fetch_records import http_session
 from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
-from dwcp_operator.cluster.actions import (
-    APPLIED,
-    BACKUP_STEPS,
-    ClusterView,
-    offers_of,
-    refuse,
-    view_of,
-)
+from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
 from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.offers import offers_by_status
 from dwcp_operator.cluster_state import MemberContact, StoredGenesis
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
@@ -103,10 +97,9 @@ class KubeActions:
 
     async def offers(self) -> list[Offer]:
         """All actions; those that Kubernetes would refuse say which right is missing."""
-        status = self._raw.get("status") or {}
-        members = tuple(member["name"] for member in status.get("members", ()))
         with refusals():
-            offers = offers_of(subject_of(self._raw).cluster.spec, members, status.get("leader"))
+            spec = subject_of(self._raw).cluster.spec.manifest()
+            offers = offers_by_status(spec, self._raw.get("status", {}))
             if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
                 refusal = "You need the right to patch this DWCPCluster."
                 offers = [msgspec.structs.replace(one, refusal=refusal) for one in offers]

@@ -7,6 +7,7 @@ resource or the Secret that entitles it to one.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import secrets
 import time
@@ -16,24 +17,28 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import aiohttp
 import msgspec
 from aiohttp import web
 
 from dwcp import errors
 from dwcp._client.directory import parse_files
+from dwcp._net.ask import as_answered
+from dwcp._net.fetch_records import http_session, records_of
 from dwcp.client import client_of
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
+from dwcp_console.maintenance import Backup, Certificate, Maintenance
 from dwcp_console.monitor import Monitor
 from dwcp_console.session import Session, session_of
 from dwcp_console.site import method_of
 from dwcp_gateway.auth.rights import Need, need_of
 from dwcp_gateway.auth.tokens import TOKEN_S
 from dwcp_gateway.backend import Backend
-from dwcp_operator.kube.api import CLUSTER, SECRET, ApiError, KubeApi
+from dwcp_operator.kube.api import BACKUP, CLUSTER, SECRET, ApiError, KubeApi
 from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, GENESIS, data_of
@@ -41,6 +46,9 @@ from dwcp_operator.kube.snapshot import subject_of
 
 IDLE_S: Final = 600.0
 """Monitors and clients that nobody has used for this long are closed."""
+KEPT_MAX: Final = 10
+KEPT_S: Final = 7 * 86_400.0
+"""The monitors that were used last run for longer, so that their pages open with a history."""
 SESSIONS_PER_USER_MAX: Final = 20
 TIMEOUT_MS: Final = 7000
 _NAME: Final = "[a-z0-9-]{1,63}"
@@ -61,18 +69,42 @@ class _Watched:
     def __init__(self, chain: RecordChain) -> None:
         self.chain = chain
         self.genesis = chain.genesis
-        self.newest_epoch = 0
         self.status: Object = {}
         self.used_s = time.monotonic()
         self.monitor = Monitor(self, self._status)
-        self.task = asyncio.create_task(self.monitor.run())
+        self._is_behind = asyncio.Event()
+        self.task = asyncio.create_task(self._run())
 
     @property
     def record(self) -> EpochRecord:
         return self.chain.current
 
+    @property
+    def has_lost_contact(self) -> bool:
+        """True if too few of the known members answer: they are down, deleted or replaced."""
+        return self.monitor.newest is not None and self.monitor.newest.agreed.epoch is None
+
     def heard_of(self, epoch: int) -> None:
-        self.newest_epoch = max(self.newest_epoch, epoch)
+        del epoch
+        self._is_behind.set()
+
+    async def _run(self) -> None:
+        await asyncio.gather(self.monitor.run(), self._follow())
+
+    async def _follow(self) -> None:
+        """Fetch new records from the members. That needs no user: the chain verifies them."""
+        while await self._is_behind.wait():
+            self._is_behind.clear()
+            async with http_session() as http:
+                await self._fetch_records(http, self.record)
+
+    async def _fetch_records(self, http: aiohttp.ClientSession, known: EpochRecord) -> None:
+        calls = (records_of(http, member, known.epoch, trust=False) for member in known.members)
+        async with as_answered(calls) as answers:
+            for answer in answers:
+                self.chain.extend(await answer)
+                if self.record.epoch > known.epoch:
+                    return
 
     async def _status(self) -> Object:
         return self.status
@@ -103,11 +135,13 @@ class KubeSite:
                 self._users = {k: user for k, user in self._users.items() if user.expires_s > now_s}
                 await self._close_unused(now_s - IDLE_S)
         finally:
-            await self._close_unused(time.monotonic())
+            await self._close_unused(math.inf)
 
     async def _close_unused(self, since_s: float) -> None:
-        for uid in [uid for uid, one in self._watched.items() if one.used_s <= since_s]:
-            self._watched.pop(uid).task.cancel()
+        newest_first = sorted(self._watched.items(), key=lambda pair: -pair[1].used_s)
+        for rank, (uid, one) in enumerate(newest_first):
+            if one.used_s + (KEPT_S if rank < KEPT_MAX else 0) <= since_s:
+                self._watched.pop(uid).task.cancel()
         idle = [key for key, (_, used_s) in self._backends.items() if used_s <= since_s]
         for backend, _ in [self._backends.pop(key) for key in idle]:
             self.documents.forget(backend.client)
@@ -163,9 +197,8 @@ class KubeSite:
         api, raw = await self._resource(request)
         uid, status = raw["metadata"]["uid"], raw.get("status", {})
         watched = self._watched.get(uid)
-        if (
-            watched is None
-            or max(watched.newest_epoch, status.get("epoch", 0)) > watched.record.epoch
+        if watched is None or (
+            watched.has_lost_contact and status.get("epoch", 0) > watched.record.epoch
         ):
             chain = (await observe(api, raw)).chain
             watched = self._watched[uid] = self._watched.get(uid) or _Watched(chain)
@@ -173,6 +206,17 @@ class KubeSite:
                 watched.chain = chain
         watched.status, watched.used_s = status, time.monotonic()
         return watched.monitor
+
+    async def maintenance(self, request: web.Request) -> Maintenance:
+        """From the resource's status, and from the DWCPBackups if the user may list them."""
+        api, raw = await self._resource(request)
+        with refusals():
+            try:
+                return maintenance_of(raw, await api.list(BACKUP, raw["metadata"]["namespace"]))
+            except ApiError as error:
+                if error.reason != "Forbidden":
+                    raise
+        return maintenance_of(raw, None)
 
     async def backend(self, request: web.Request) -> Backend:
         """A backend for the first client in spec.clients whose Secret the user may read."""
@@ -224,6 +268,30 @@ def row_of(raw: Object) -> Object:
     columns = ("summary", "ready", "mode", "leader")
     name = "{namespace}/{name}".format_map(raw["metadata"])
     return {"name": name} | {column: raw.get("status", {}).get(column) for column in columns}
+
+
+def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance:
+    """What a resource and its namespace's DWCPBackups say. None: the user may not list them."""
+    status, name = raw.get("status", {}), raw["metadata"]["name"]
+    own = {
+        one["metadata"]["name"]: one.get("status", {})
+        for one in backups or ()
+        if one["spec"].get("cluster") == name
+    }
+    # An earlier cluster of the same name may have left its DWCPBackups behind.
+    taken = [one["last"] for one in own.values() if one.get("last")]
+    taken = [one for one in taken if one["genesisHash"] == status.get("genesisHash")]
+    last = max(taken, key=lambda one: one["time"], default=None)
+    return Maintenance(
+        backup=None if last is None else Backup(last["time"], last["revision"], last["sizeBytes"]),
+        backups_unknown="You need the right to list DWCPBackups." if backups is None else "",
+        failing_backups=tuple(backup for backup, one in own.items() if one.get("failures")),
+        certificates=tuple(
+            Certificate(f"{one['file']} in {one['secret']}", one["expires"], one["renewBy"])
+            for one in status.get("certificates", ())
+        ),
+        pinned=not (raw["spec"].get("tls") or {}).get("secretName"),
+    )
 
 
 @asynccontextmanager

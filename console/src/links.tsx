@@ -1,67 +1,7 @@
-// A small chart of the last two minutes, and the drawing of members and their links.
+// The drawing of members and their links.
 
 import type { Link, Member, Overview } from "./types";
-import { count, milliseconds } from "./format";
-
-const WIDTH = 480;
-const HEIGHT = 88;
-const SPAN_MS = 120_000;
-
-/** A line with gaps where a value is null; `times` are milliseconds from now, so negative. */
-export function Chart(props: { label: string; values: (number | null)[]; times: number[]; unit: string }) {
-  const first = Math.max(0, props.times.findIndex((time) => time > -SPAN_MS));
-  const values = props.values.slice(first);
-  const times = props.times.slice(first);
-  const known = values.filter((value) => value !== null);
-  const top = ceiling(Math.max(...known, 0));
-  const x = (at: number) => (1 + times[at]! / SPAN_MS) * WIDTH;
-  const y = (value: number) => HEIGHT - 2 - (value / top) * (HEIGHT - 16);
-  const lines: string[] = [];
-  let line: string[] = [];
-  values.forEach((value, at) => {
-    if (value !== null) line.push(`${x(at).toFixed(1)},${y(value).toFixed(1)}`);
-    if ((value === null || at === values.length - 1) && line.length > 0) {
-      lines.push(line.join(" "));
-      line = [];
-    }
-  });
-  return (
-    <div class="chart" role="img" aria-label={`${props.label} in the last two minutes, at most ${count(top)}${props.unit}`}>
-      <svg viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" aria-hidden="true">
-        <path class="grid" d={`M0 ${y(top)}H${WIDTH}M0 ${y(top / 2)}H${WIDTH}M0 ${HEIGHT - 2}H${WIDTH}`} />
-        {lines.map((points) => {
-          const first = points.slice(0, points.indexOf(","));
-          const last = points.slice(points.lastIndexOf(" ") + 1).split(",")[0];
-          return (
-            <>
-              <polygon class="area" points={`${first},${HEIGHT - 2} ${points} ${last},${HEIGHT - 2}`} />
-              <polyline class="line" points={points} />
-            </>
-          );
-        })}
-      </svg>
-      <span class="top">
-        {count(top)}
-        {props.unit}
-      </span>
-    </div>
-  );
-}
-
-/** The next round number: 1, 2 or 5 times a power of ten. */
-function ceiling(value: number): number {
-  if (value <= 1) return 1;
-  const power = 10 ** Math.floor(Math.log10(value));
-  return [1, 2, 5, 10].map((step) => step * power).find((step) => step >= value) ?? 10 * power;
-}
-
-/** A moving average, because single samples are noisy. */
-export function smooth(values: number[], width: number): number[] {
-  return values.map((_, at) => {
-    const window = values.slice(Math.max(0, at - width + 1), at + 1);
-    return window.reduce((sum, value) => sum + value, 0) / window.length;
-  });
-}
+import { milliseconds } from "./format";
 
 const SIZE = 320;
 const RADIUS = 108;
@@ -102,7 +42,7 @@ function Line(props: { link: Link; from: Point; to: Point; slowest: number; labe
       <line x1={from.x} y1={from.y} x2={to.x} y2={to.y} />
       {props.label && (
         <text x={at.x} y={at.y + 4} text-anchor="middle">
-          {link.up ? (link.rttUs === null ? "…" : trip(link.rttUs)) : "down"}
+          {trip(link)}
         </text>
       )}
     </g>
@@ -121,14 +61,14 @@ function Node({ member, at, leads }: { member: Member; at: Point; leads: boolean
   );
 }
 
-function trip(us: number): string {
-  return us < 10_000 ? `${(us / 1000).toFixed(1)} ms` : `${Math.round(us / 1000)} ms`;
+export function trip(link: Link): string {
+  return link.up ? (link.rttUs === null ? "…" : milliseconds(link.rttUs / 1000)) : "down";
 }
 
 function summary(seen: Overview): string {
   const up = seen.links.filter((link) => link.up);
   const slowest = Math.max(...up.map((link) => link.rttUs ?? 0), 0);
-  return `${up.length} of ${seen.links.length} links are up, the slowest takes ${milliseconds(slowest / 1000)}`;
+  return `${up.length} of ${seen.links.length} links are up${slowest ? `, the slowest takes ${milliseconds(slowest / 1000)}` : ""}`;
 }
 
 /** The same as a table, for those who can't see the drawing, and for many members. */
@@ -136,7 +76,7 @@ export function LinkTable({ seen }: { seen: Overview }) {
   const cell = (a: number, b: number) => {
     const link = seen.links.find((one) => (one.a === a && one.b === b) || (one.a === b && one.b === a));
     if (link === undefined) return "";
-    return link.up ? (link.rttUs === null ? "…" : trip(link.rttUs)) : "down";
+    return trip(link);
   };
   return (
     <table class="matrix">

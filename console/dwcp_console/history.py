@@ -1,0 +1,101 @@
+"""A day of a cluster's figures, for the charts: no clock, no I/O.
+
+Each span has its own ring of SAMPLES_MAX samples. A sample holds the averages of its interval, so
+longer spans are coarser, and the memory stays the same however long the console runs.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from dwcp_console.overview import Overview
+
+SAMPLES_MAX: Final = 240
+SPANS_S: Final = (300, 3600, 86_400)
+
+_Figures = Mapping[tuple[str, str], float]
+"""Values by member and name. The cluster's own figures have the member ""."""
+
+
+class Charts(Struct, frozen=True, rename="camel"):
+    """Samples, the oldest first: their ages, and each figure's values. None is a gap."""
+
+    ages_ms: list[int]
+    series: dict[str, list[float | None]]
+
+
+class _Ring:
+    """The samples of one span, and the sums for the next one."""
+
+    def __init__(self, span_s: int) -> None:
+        self.span_s = span_s
+        self.samples: deque[tuple[float, _Figures]] = deque(maxlen=SAMPLES_MAX)
+        self._sums: dict[tuple[str, str], float] = {}
+        self._weights_ms: Counter[tuple[str, str]] = Counter()
+        self._length_ms = 0
+
+    def add(self, now_s: float, length_ms: int, figures: _Figures) -> None:
+        for key, value in figures.items():
+            self._sums[key] = self._sums.get(key, 0.0) + value * length_ms
+            self._weights_ms[key] += length_ms
+        self._length_ms += length_ms
+        if self._length_ms >= 1000 * self.span_s / SAMPLES_MAX:
+            means = {key: round(one / self._weights_ms[key], 2) for key, one in self._sums.items()}
+            self.samples.append((now_s, means))
+            self._sums, self._weights_ms, self._length_ms = {}, Counter(), 0
+
+
+class History:
+    """The figures of one cluster and of its members. Times are those of a monotonic clock."""
+
+    def __init__(self) -> None:
+        self._rings = [_Ring(span_s) for span_s in SPANS_S]
+        self._last_s: float | None = None
+        self._revision: int | None = None
+
+    def note(self, current: Overview, now_s: float) -> None:
+        """Add the figures of an overview."""
+        length_ms = max(1, round((now_s - (self._last_s or now_s)) * 1000))
+        figures = self._of_cluster(current, length_ms)
+        for member in current.members:
+            if member.report is not None:
+                figures[member.name, "lag"] = member.report.lag
+                if member.report.disk is not None:
+                    figures[member.name, "diskBytes"] = member.report.disk.used_bytes
+        self._last_s = now_s
+        for ring in self._rings:
+            ring.add(now_s, length_ms, figures)
+
+    def _of_cluster(self, current: Overview, length_ms: int) -> dict[tuple[str, str], float]:
+        agreed, before, figures = current.agreed, self._revision, dict[tuple[str, str], float]()
+        if agreed.store is not None:
+            figures["", "sizeBytes"] = agreed.store.size_bytes
+        # With fewer reports, a liar could lower the revision, and then cause a peak by stopping.
+        answers = sum(member.report is not None for member in current.members)
+        if agreed.revision is None or answers < current.quorum:
+            self._revision = None
+            return figures
+        self._revision = max(agreed.revision, before or 0)
+        if before is not None:
+            figures["", "writesPerS"] = (self._revision - before) * 1000 / length_ms
+            if self._revision > before and agreed.commit_ms is not None:
+                figures["", "commitMs"] = agreed.commit_ms
+        return figures
+
+    def charts(self, span_s: int, member: str, now_s: float) -> Charts:
+        """The last `span_s` seconds of a member's figures, or with "" of the cluster's."""
+        # A finer ring serves as long as it has dropped nothing, so a young history has details.
+        ring = next(
+            (r for r in self._rings if r.span_s >= span_s or len(r.samples) < SAMPLES_MAX),
+            self._rings[-1],
+        )
+        samples = [sample for sample in ring.samples if sample[0] >= now_s - span_s]
+        names = ("lag", "diskBytes") if member else ("writesPerS", "commitMs", "sizeBytes")
+        return Charts(
+            [round((now_s - at_s) * 1000) for at_s, _ in samples],
+            {name: [figures.get((member, name)) for _, figures in samples] for name in names},
+        )

@@ -1,0 +1,123 @@
+"""What has happened to a cluster: no clock, no I/O.
+
+Epochs come from the verified chain of records, so none is missed or misdescribed, however briefly
+it lasted. Leaders, modes and members' states come from comparing one overview with the next.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from dwcp.wire.records import EpochRecord
+from dwcp_console.overview import MemberRow, Overview, State
+
+EVENTS_MAX: Final = 200
+EPOCHS_MAX: Final = 64
+PROTOCOLS: Final = {"raft": "Raft", "pbft": "PBFT"}
+
+
+class Event(Struct, frozen=True, rename="camel"):
+    """Something that happened. `at_ms` is Unix time, or None if it was before the console began."""
+
+    at_ms: int | None
+    kind: Literal["epoch", "leader", "mode", "member", "evidence"]
+    text: str
+    members: tuple[str, ...] = ()
+    """The members that it is about."""
+
+
+class Timeline:
+    """The newest events of one cluster."""
+
+    def __init__(self) -> None:
+        self._events: list[Event] = []
+        self._epoch: int | None = None
+        self._began_ms: dict[int, int] = {}
+        self._leader: tuple[int | None, int | None, str] | None = None
+        self._mode: str | None = None
+        self._states: dict[str, State] = {}
+        self._convicted: set[str] = set()
+
+    def note(self, current: Overview, record: EpochRecord, at_ms: int) -> None:
+        """Add what has changed since the last overview. `record` is the newest verified one."""
+        self._note_epoch(current.agreed.epoch, record.epoch, at_ms)
+        self._events += (*self._of_cluster(current, at_ms), *self._of_members(current, at_ms))
+        while len(self._events) > EVENTS_MAX:
+            # A member that comes and goes all the time pushes out only its own events.
+            sources = [(event.kind, event.members) for event in self._events]
+            del self._events[sources.index(Counter(sources).most_common(1)[0][0])]
+
+    def events(self, records: Sequence[EpochRecord]) -> list[Event]:
+        """All events, the oldest first. `records` are those of the verified chain."""
+        epochs = [
+            event
+            for at in range(max(0, len(records) - EPOCHS_MAX), len(records))
+            for event in self._of_epoch(records[max(0, at - 1)], records[at])
+        ]
+        return sorted((*epochs, *self._events), key=lambda event: event.at_ms or 0)
+
+    def _note_epoch(self, agreed: int | None, verified: int, at_ms: int) -> None:
+        if self._epoch is None:
+            # Records up to the first agreed epoch may still arrive, but they are not news.
+            self._epoch = None if agreed is None else max(agreed, verified)
+        elif (newest := max(agreed or 0, verified)) > self._epoch:
+            kept = range(max(0, newest - EPOCHS_MAX) + 1, newest + 1)
+            times = {n: at_ms if n > self._epoch else self._began_ms.get(n) for n in kept}
+            self._began_ms = {n: time_ms for n, time_ms in times.items() if time_ms is not None}
+            self._epoch = newest
+
+    def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[Event]:
+        first, last = before.epoch + 1, record.epoch - 1
+        if first <= last:  # a chain drops only records that changed neither members nor clients
+            which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
+            yield Event(self._began_ms.get(first), "epoch", f"{which} had the same members")
+        old, new = ({member.name: member for member in one.members} for one in (before, record))
+        joined, left = [n for n in new if n not in old], [n for n in old if n not in new]
+        renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
+        moves = (joined, "joined"), (left, "left"), (renewed, "got a new key")
+        changes = [f"{', '.join(names)} {what}" for names, what in moves if names]
+        parts = {"clients": "the clients", "admin": "the admin key", "parameters": "the settings"}
+        changes += (
+            f"{name} changed"
+            for field, name in parts.items()
+            if getattr(before, field) != getattr(record, field)
+        )
+        size = "1 member" if len(new) == 1 else f"{len(new)} members"
+        text = f"Epoch {record.epoch} began with {PROTOCOLS[record.protocol]} and {size}"
+        text += f": {'; '.join(changes)}" if changes else ""
+        yield Event(self._began_ms.get(record.epoch), "epoch", text, (*joined, *left, *renewed))
+
+    def _of_cluster(self, current: Overview, at_ms: int) -> Iterator[Event]:
+        agreed = current.agreed
+        # Only forwards: while the newest members do not answer, the others may agree on the past.
+        if agreed.leader and (self._leader or ()) < (agreed.epoch, agreed.term, agreed.leader):
+            verb = "became the leader" if self._leader else "was the leader when this console began"
+            text = f"{agreed.leader} {verb} (epoch {agreed.epoch}, term {agreed.term})"
+            self._leader = agreed.epoch, agreed.term, agreed.leader
+            yield Event(at_ms, "leader", text, (agreed.leader,))
+        if agreed.mode and self._mode not in (None, agreed.mode):
+            yield Event(at_ms, "mode", f"The mode changed from {self._mode} to {agreed.mode}")
+        self._mode = agreed.mode or self._mode
+
+    def _of_members(self, current: Overview, at_ms: int) -> Iterator[Event]:
+        convicted = self._convicted | {*current.agreed.convicted}
+        for member in current.members:
+            name, was = member.name, self._states.get(member.name, "unknown")
+            is_first_vote = (was, member.state) == ("unknown", "voting")
+            if member.state not in (was, "unknown") and not is_first_vote:
+                yield Event(at_ms, "member", _state_text(member), (name,))
+            if name in convicted - self._convicted:
+                yield Event(at_ms, "evidence", f"{name} is proven to have lied", (name,))
+        self._states = {member.name: member.state for member in current.members}
+        self._convicted = convicted & self._states.keys()
+
+
+def _state_text(member: MemberRow) -> str:
+    if member.state == "voting":
+        return f"{member.name} votes"
+    what = "is down" if member.state == "down" else "does not vote"
+    return f"{member.name} {what}" + (f": {member.reason}" if member.reason else "")

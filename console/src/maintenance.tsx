@@ -1,0 +1,107 @@
+// What an operator checks first: space, the last backup, versions and certificates.
+
+import type { ComponentChildren } from "preact";
+import { useEffect } from "preact/hooks";
+import { useLoaded } from "./api";
+import { count, day, duration, plural, size } from "./format";
+import { Sign, type Tone } from "./parts";
+import type { Maintenance as Known, Member, Store, Update } from "./types";
+
+const REFRESH_MS = 10_000;
+/** As NEARLY_FULL_PERCENT of the operator. */
+const NEARLY_FULL = 0.75;
+
+export function Maintenance({ update }: { update: Update }) {
+  const { value: known, problem, reload } = useLoaded<Known>("maintenance");
+  useEffect(() => {
+    const timer = window.setInterval(() => document.hidden || reload(), REFRESH_MS);
+    return () => window.clearInterval(timer);
+  }, []);
+  const pending = (title: string) => <Fact title={title} text={problem ? "Unknown" : "…"}>{problem}</Fact>;
+  return (
+    <section class="panel" aria-label="Maintenance" aria-busy={!known && !problem}>
+      <dl class="upkeep">
+        <Space store={update.overview.agreed.store} />
+        {known ? <Backup known={known} nowMs={update.atMs} /> : pending("Last backup")}
+        <Versions members={update.overview.members} />
+        {known ? <Certificates known={known} nowMs={update.atMs} /> : pending("Certificates")}
+      </dl>
+    </section>
+  );
+}
+
+function Fact(props: { title: string; text: string; tone?: Tone; children?: ComponentChildren }) {
+  return (
+    <div>
+      <dt>{props.title}</dt>
+      <dd class="state">
+        {props.tone && <Sign tone={props.tone} />}
+        {props.text}
+      </dd>
+      <dd class="why">{props.children}</dd>
+    </div>
+  );
+}
+
+/** Only the data counts towards a full store, because compaction makes room in the history. */
+function Space({ store }: { store: Store | null }) {
+  if (store === null) return <Fact title="Space" text="Unknown">Too few members answer.</Fact>;
+  const share = store.dataBytes / store.quotaBytes;
+  const tone = store.full ? "bad" : share > NEARLY_FULL ? "warn" : undefined;
+  return (
+    <Fact title="Space" text={`${size(store.dataBytes)} of ${size(store.quotaBytes)}`} tone={tone}>
+      <svg class={`gauge ${tone ?? ""}`} aria-hidden="true">
+        <rect width={`${100 * Math.min(1, store.sizeBytes / store.quotaBytes)}%`} height="100%" opacity="0.35" />
+        <rect width={`${100 * Math.min(1, share)}%`} height="100%" />
+      </svg>
+      {Math.round(100 * share)}% of the quota, plus {size(Math.max(0, store.sizeBytes - store.dataBytes))} of history
+    </Fact>
+  );
+}
+
+function Backup({ known, nowMs }: { known: Known; nowMs: number }) {
+  const { backup, failingBackups } = known;
+  if (known.backupsUnknown) return <Fact title="Last backup" text="Unknown">{known.backupsUnknown}</Fact>;
+  const text = backup ? `${duration(nowMs - Date.parse(backup.time))} ago` : "None known";
+  return (
+    <Fact title="Last backup" text={text} tone={failingBackups.length > 0 ? "warn" : undefined}>
+      {backup && `Revision ${count(backup.revision)}, ${size(backup.sizeBytes)}. `}
+      {failingBackups.length > 0 ? `The last attempt of ${failingBackups.join(", ")} failed.` : !backup && <a href="#/actions">Take a backup</a>}
+    </Fact>
+  );
+}
+
+function Versions({ members }: { members: Member[] }) {
+  const names = new Map<string, string[]>();
+  for (const { name, report } of members) if (report) names.set(report.version, [...(names.get(report.version) ?? []), name]);
+  const [first, ...others] = [...names].sort((a, b) => b[1].length - a[1].length);
+  if (!first) return <Fact title="Version" text="Unknown">No member answers.</Fact>;
+  const running = first[1].length;
+  return (
+    <Fact title="Version" text={others.length > 0 ? "Mixed" : first[0]} tone={others.length > 0 ? "info" : undefined}>
+      {others.length > 0 && `${first[0]} on `}
+      {running === members.length && running > 1 ? `All ${running} members` : `${running} of ${plural(members.length, "member")}`}
+      {others.map(([version, some]) => `; ${version} on ${some.join(", ")}`)}
+    </Fact>
+  );
+}
+
+function Certificates({ known, nowMs }: { known: Known; nowMs: number }) {
+  const sorted = [...known.certificates].sort((a, b) => Date.parse(a.expires) - Date.parse(b.expires));
+  const pinned = known.pinned && "The members’ certificates are pinned in the epoch records.";
+  if (!sorted[0]) return <Fact title="Certificates" text={pinned ? "None expires" : "Unknown"}>{pinned || "This console cannot see them."}</Fact>;
+  const leftMs = Date.parse(sorted[0].expires) - nowMs;
+  const tone = leftMs < 0 ? "bad" : sorted.some((one) => Date.parse(one.renewBy) <= nowMs) ? "warn" : undefined;
+  const lines = sorted.map((one) => <div key={one.name}>{one.name}: {day(Date.parse(one.expires))}</div>);
+  return (
+    <Fact title="Certificates" text={leftMs < 0 ? `Expired ${duration(-leftMs)} ago` : `Next expiry in ${duration(leftMs)}`} tone={tone}>
+      {lines[0]}
+      {lines.length > 1 && (
+        <details>
+          <summary>{lines.length - 1} more</summary>
+          {lines.slice(1)}
+        </details>
+      )}
+    </Fact>
+  );
+}

@@ -1,0 +1,30 @@
+"""The actions that the web console offers. This module loads quickly, and asks no member."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, get_args
+
+from dwcp.wire.records import Mode
+from dwcp_console.actions import Offer
+from dwcp_operator.resource import rules
+
+MODES: Final = ("Auto", *get_args(Mode))
+
+
+def offers_of(spec: Mapping[str, Any], members: Sequence[str], leader: str | None) -> list[Offer]:
+    """The actions that change the resource. `spec` has its defaults filled in."""
+    counts = range(1, rules.REPLICAS_MAX + 1)
+    sizes = tuple(str(n) for n in counts if rules.replicas_problem(n, spec["trust"]) is None)
+    alone = "No other member can take over." if len(members) == 1 else ""
+    return [
+        Offer("scale", sizes, str(spec["replicas"])),
+        Offer("replace", tuple(members)),
+        Offer("hand-over", current=leader or "", refusal=alone),
+        Offer("mode", MODES, spec["mode"]),
+    ]
+
+
+def offers_by_status(spec: Mapping[str, Any], status: Mapping[str, Any]) -> list[Offer]:
+    """The same, for the members and the leader in the operator's last status."""
+    return offers_of(spec, status.get("membership", {}).get("names", ()), status.get("leader"))

@@ -1,0 +1,32 @@
+"""The history behind the charts."""
+
+from __future__ import annotations
+
+from dwcp_console.history import SAMPLES_MAX, SPANS_S, History
+from dwcp_console.overview import Overview
+from support.console.reports import NAMES, overview_of, report
+
+
+def at_revision(*revisions: int) -> Overview:
+    return overview_of(*(report(n, revision=r) for n, r in zip(NAMES, revisions, strict=False)))
+
+
+def test_every_span_is_covered_by_a_bounded_number_of_samples() -> None:
+    history, now_s = History(), 1
+    for step_s in [300] * 600 + [5] * 800 + [1] * 400:
+        now_s += step_s
+        history.note(at_revision(*[10 * now_s] * 4), now_s)
+    for span_s in SPANS_S:
+        charts = history.charts(span_s, "", now_s)
+        assert 100 < len(charts.ages_ms) <= SAMPLES_MAX
+        assert 0.98 * span_s <= charts.ages_ms[0] / 1000 <= span_s
+        assert set(charts.series["writesPerS"]) == {10}
+    assert set(history.charts(3600, NAMES[0], now_s).series["lag"]) == {0}
+
+
+def test_neither_a_liar_nor_an_outage_causes_a_peak() -> None:
+    history = History()
+    polls = [(90, 90, 90), (90, 90, 90, 10**9), (90, 1), (92, 92, 92), (92, 1, 1), (96, 96, 96)]
+    for number, revisions in enumerate(polls, 1):
+        history.note(at_revision(*revisions), 2 * number)
+    assert history.charts(3600, "", 12).series["writesPerS"] == [0, None, None, 0, 2]

@@ -1,0 +1,23 @@
+"""Members' reports, and the console's overview of them."""
+
+from __future__ import annotations
+
+from dwcp.wire.status import PeerView, StatusView
+from dwcp_console.overview import Observation, Overview, overview
+from support.client.members import Members
+
+RECORD = Members().genesis
+NAMES = [member.name for member in RECORD.members]
+
+
+def report(name: str, **other: object) -> StatusView:
+    """The report of a member that votes in the first term, except for the fields in `other`."""
+    peers = tuple(PeerView(n, connected=True, rtt_us=1000) for n in NAMES if n != name)
+    fields = {"epoch": 0, "view": 1, "primary": NAMES[0], "active": True, "ready": True}
+    return StatusView(name=name, **(fields | {"peers": peers} | other))  # type: ignore[arg-type]
+
+
+def overview_of(*reports: StatusView) -> Overview:
+    """The members without a report are down."""
+    down = dict.fromkeys(NAMES, Observation(None, None, "not reachable"))
+    return overview(RECORD, down | {one.name: Observation(one, 0) for one in reports})
