@@ -31,6 +31,8 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit: 1.5 MiB, plus room for the encoding."""
 SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
 """The limit for a request that needs no credentials: signing in."""
+TERMS_PER_EPOCH: Final = 1_000_000
+"""Terms restart in each epoch, but clients such as Patroni reject a term that has gone back."""
 
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 
@@ -106,10 +108,11 @@ class Backend:
     def last_watch_response(self, last: tuple[results.WatchResponse, WatchResponse] | None) -> None:
         self._shared.last_watch_response = last
 
-    @property
-    def member_id(self) -> int:
-        """The first member's id. Clients look up the leader in the list of members."""
-        return member_id_of(self.client.record.members[0].identity)
+    def leader(self) -> tuple[int, int]:
+        """The leader's member id and etcd's term, as of the members' latest replies."""
+        record, view = self.driver.record, self.driver.view
+        term = record.epoch * TERMS_PER_EPOCH + min(view, TERMS_PER_EPOCH - 1)
+        return member_id_of(record.members[record.primary(view)].identity), term
 
     async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
         """Execute one operation. Raises errors.DWCPError."""
@@ -133,16 +136,18 @@ class Backend:
         return backend
 
     def header(self, revision: int) -> ResponseHeader:
-        """etcd's header. Its term is always 1."""
+        """etcd's header. A gateway speaks for the leader, because it can do all that one can."""
+        member, term = self.leader()
         return ResponseHeader(
-            cluster_id=self.cluster_id, member_id=self.member_id, revision=revision, raft_term=1
+            cluster_id=self.cluster_id, member_id=member, revision=revision, raft_term=term
         )
 
     def empty_answer(self, answered: Answered) -> EmptyAnswer:
         """An answer with only a header, valid until the next call. All methods encode it alike."""
         header = self._empty.header
-        if answered.index != self._empty_index:  # members change only between entries
-            header.member_id, self._empty_index = self.member_id, answered.index
+        if answered.index != self._empty_index:  # each new leader begins with an entry
+            header.member_id, header.raft_term = self.leader()
+            self._empty_index = answered.index
         header.revision = answered.revision
         return self._empty
 

@@ -7,6 +7,7 @@ import json
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import grpc
 import psutil
@@ -129,9 +130,33 @@ async def test_members_are_listed_at_the_address_that_a_client_has_dialed(direct
             async with grpc.aio.insecure_channel(gateway.address, options) as channel:
                 answer = await channel.unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
             members = pb.MemberListResponse.FromString(answer).members
-            assert {tuple(member.clientURLs) for member in members} == {(url,)}
+            assert [one for member in members for one in member.clientURLs] == [url]
         _, listed = await post(f"{gateway.url}/v3/cluster/member/list")
-        assert listed["members"][0]["clientURLs"] == [gateway.url]
+        assert [gateway.url] in [member.get("clientURLs") for member in listed["members"]]
+
+
+async def test_the_leader_can_be_moved_but_not_again_at_once(directory: Path) -> None:
+    async with gateway_process(directory, "--timeout", "60") as gateway:
+
+        async def call(path: str, **fields: str) -> Any:
+            return (await post(f"{gateway.url}/v3/{path}", **fields))[1]
+
+        before = await call("maintenance/status")
+        ids = [member["ID"] for member in (await call("cluster/member/list"))["members"]]
+        target = ids[ids.index(before["leader"]) - 2]  # the lead passes through another member
+        assert await call("maintenance/transfer-leadership", targetID=target) == {}
+        after = await call("maintenance/status")
+        term = int(after["raftTerm"])
+        assert term >= int(before["raftTerm"]) + 2
+        # On a busy machine, the members may have replaced the new leader already.
+        assert after["leader"] == after["header"]["member_id"] == ids[(term - 1) % len(ids)]
+        listed = await call("cluster/member/list")
+        with_url = [member["ID"] for member in listed["members"] if "clientURLs" in member]
+        assert with_url == [listed["header"]["member_id"]]
+        previous = ids[ids.index(after["leader"]) - 1]
+        for other, text in ((previous, "only once in"), ("1", "bad leader transferee")):
+            refusal = await call("maintenance/transfer-leadership", targetID=other)
+            assert text in refusal["message"]
 
 
 async def test_the_probes_port_serves_readiness_and_metrics(directory: Path) -> None:

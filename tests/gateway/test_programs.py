@@ -224,6 +224,7 @@ def test_etcds_benchmark_runs_without_errors(endpoint: Endpoint, tell: Tell, opt
 
 
 REFUSED = "Unimplemented"
+NO_MEMBER = "bad leader transferee"
 COMMANDS = [
     ("put a 1", "OK"),
     ("get a", "a\n1"),
@@ -251,7 +252,7 @@ COMMANDS = [
     ("member remove 1", REFUSED),
     ("member update 1 --peer-urls=http://127.0.0.1:1", REFUSED),
     ("member promote 1", REFUSED),
-    ("move-leader 1", REFUSED),
+    ("move-leader 1", NO_MEMBER),
     ("downgrade validate 3.5", REFUSED),
     ("downgrade enable 3.5", REFUSED),
     ("downgrade cancel", REFUSED),
@@ -323,7 +324,7 @@ def test_every_command_of_etcdctl_works_or_is_refused(
         )
         output = done.stdout + done.stderr
         assert wanted in output, (line, output)
-        assert (done.returncode != 0) == (wanted == REFUSED), (line, output)
+        assert (done.returncode != 0) == (wanted in (REFUSED, NO_MEMBER)), (line, output)
         if line.startswith("lease grant"):
             known["LEASE"] = output.split()[1]
     known["REVISION"] = written()

@@ -325,6 +325,11 @@ class Driver:
         return self._core.checker.records.current
 
     @property
+    def view(self) -> int:
+        """The view or term in `record`'s epoch that f+1 members have reached, by their replies."""
+        return self._core.view
+
+    @property
     def chain(self) -> RecordChain:
         """The verified epoch records."""
         return self._core.checker.records

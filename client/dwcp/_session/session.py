@@ -145,14 +145,18 @@ class SessionCore:
     # --- what the shell asks ---------------------------------------------------------------
 
     @property
-    def primary(self) -> int:
-        """The member that is believed to lead."""
+    def view(self) -> int:
+        """The current epoch's view, as the members' replies have named it."""
         checker = self.checker
         seen = [self._views.get(member, (0, 1)) for member in checker.current]
         # The (f+1)-th highest view: f liars could name any view to attract our requests.
         epoch, view = sorted(seen, reverse=True)[checker.f]
-        record = checker.records.current
-        return checker.current[record.primary(view if epoch == record.epoch else 1)]
+        return max(view, 1) if epoch == checker.records.current.epoch else 1
+
+    @property
+    def primary(self) -> int:
+        """The member that is believed to lead."""
+        return self.checker.current[self.checker.records.current.primary(self.view)]
 
     def learn(self, certified: Sequence[CertifiedRecord], now_ms: int) -> str | None:
         """Follow epochs, or return why a record is invalid. Pending requests are resent to all."""

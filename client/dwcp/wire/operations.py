@@ -20,7 +20,14 @@ from dwcp.wire.documents.strategies import (
 )
 from dwcp.wire.members.failed_steps import FailureReport, FailureReported
 from dwcp.wire.members.leases import LeaseVote, LeaseVoted
-from dwcp.wire.members.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
+from dwcp.wire.members.modes import (
+    HandOverRequest,
+    HandOverResponse,
+    ModeSetRequest,
+    ModeSetResponse,
+    NetworkReport,
+    NetworkReported,
+)
 from dwcp.wire.members.volume import DiskReport, DiskReported
 from dwcp.wire.signing import Count, PublicKey
 
@@ -317,7 +324,15 @@ KeyOperation = (
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
 MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport, DiskReport})
 """Operations that only members send, each alone in its envelope and without a session."""
-Operation = KeyOperation | OpenSession | CloseSession | Command | ModeSetRequest | MemberOperation
+Operation = (
+    KeyOperation
+    | OpenSession
+    | CloseSession
+    | Command
+    | ModeSetRequest
+    | HandOverRequest
+    | MemberOperation
+)
 
 
 class KeyValue(Struct, frozen=True, array_like=True):
@@ -576,6 +591,7 @@ Result = (
     | SessionClosed
     | CommandResult
     | ModeSetResponse
+    | HandOverResponse
     | NetworkReported
     | FrontierVoted
     | LeaseVoted

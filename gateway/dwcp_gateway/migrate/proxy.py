@@ -138,7 +138,7 @@ class Proxy:
                 break
         if method == "Cluster.MemberList":
             for member in answer.members:  # clients that look for other endpoints must stay here
-                member.clientURLs[:] = [self.address]
+                member.clientURLs[:] = [self.address] if member.clientURLs else []
         return roles.revisions.for_client(answer)
 
     async def keep_alive(

@@ -6,6 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final, Literal
 
+from dwcp import errors
+from dwcp.wire.codes import Code
+from dwcp.wire.members.modes import HandOverRequest, HandOverResponse
 from dwcp.wire.operations import (
     AlarmRequest,
     AlarmResponse,
@@ -32,25 +35,29 @@ DB_BYTES_MIN: Final = 20_480
 NEVER_COMPACTED: Final = -1
 DEFRAGMENT_POLL_S_MIN: Final = 0.05
 DEFRAGMENT_POLL_S_MAX: Final = 1.0
+MOVE_POLL_S: Final = 0.1
+BAD_TARGET: Final = "etcdserver: bad leader transferee"
+NOT_MOVED: Final = "etcdserver: request timed out, leader transfer took too long"
 BLOB_BYTES: Final = 1024 * 1024
 
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
-    """Maintenance.Status: the store's status. Always names the first member as the leader."""
-    header, result = await backend.ask(StatusRequest(), StatusResponse)
-    size_bytes = max(result.db_size, DB_BYTES_MIN)
+    """Maintenance.Status: the store's status, and the leader."""
+    read, result = await backend.ask(StatusRequest(), StatusResponse)
+    header, size_bytes = backend.header(read.revision), max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(
-        header=backend.header(header.revision),
+        header=header,
         version=ETCD_VERSION,
         dbSize=max(size_bytes, result.file_bytes),
-        leader=backend.member_id,
-        raftIndex=header.index,
-        raftTerm=1,
-        raftAppliedIndex=header.index,
-        errors=[f"alarm:{alarm}" for alarm in result.alarms],
+        leader=header.member_id,
+        raftIndex=read.index,
+        raftTerm=header.raft_term,
+        raftAppliedIndex=read.index,
+        errors=[f"memberID:{header.member_id} alarm:{alarm} " for alarm in result.alarms],
         dbSizeInUse=size_bytes,
         storageVersion=ETCD_VERSION,
         dbSizeQuota=result.quota_bytes,
+        downgradeInfo=pb.DowngradeInfo(),
     )
 
 
@@ -67,7 +74,7 @@ async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
     else:
         header, result = await backend.ask(asked, AlarmResponse)
         names = result.alarms
-    member = backend.member_id if asked.action == "GET" else m.memberID
+    member = backend.leader()[0] if asked.action == "GET" else m.memberID
     alarms = [pb.AlarmMember(memberID=member, alarm=name) for name in names]
     return pb.AlarmResponse(header=backend.header(header.revision), alarms=alarms)
 
@@ -123,9 +130,28 @@ async def snapshot(
         return
 
 
-async def refuse_move_leader(_backend: Backend, _m: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-    """Maintenance.MoveLeader."""
-    raise Unsupported("replicas choose their leader: use the web console to make it hand over")
+async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+    """Maintenance.MoveLeader: waits until the member leads. etcd's answer has no header either."""
+
+    async def has_moved() -> bool:
+        await backend.ask(StatusRequest(), StatusResponse)  # its replies name the current term
+        return backend.leader()[0] == m.targetID
+
+    if await has_moved():
+        return pb.MoveLeaderResponse()
+    known = {member_id_of(member.identity): member for member in backend.client.record.members}
+    if (target := known.get(m.targetID)) is None:
+        raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET)
+    if not backend.driver.connected[target.name]:
+        raise errors.Refused(Code.FAILED_PRECONDITION, f"{BAD_TARGET}: {target.name} is down")
+    await backend.ask(HandOverRequest(target.identity), HandOverResponse)
+    try:
+        async with asyncio.timeout(backend.timeout_ms / 1000):
+            while not await has_moved():  # noqa: ASYNC110 only replies show who leads
+                await asyncio.sleep(MOVE_POLL_S)
+    except TimeoutError:
+        raise errors.Refused(Code.UNKNOWN, NOT_MOVED) from None
+    return pb.MoveLeaderResponse()
 
 
 async def refuse_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.DowngradeResponse:
@@ -134,21 +160,23 @@ async def refuse_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.Dow
 
 
 async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListResponse:
-    """Cluster.MemberList: lists the replicas, each with the gateway's URL as its client URL.
+    """Cluster.MemberList: lists the members, with the gateway's URL as the leader's client URL.
 
-    Replicas accept only signed envelopes, so etcd's clients must use the gateway.
+    Members accept only signed envelopes, so etcd's clients must use the gateway. If all members had
+    its URL, tools that visit each endpoint would see the same one several times.
     """
-    urls = [backend.advertised] if backend.address else []
+    header = backend.header(0)  # without a revision, as in etcd
+    urls = {header.member_id: [backend.advertised]} if backend.address else {}
     listed = [
         pb.Member(
             ID=member_id_of(member.identity),
             name=member.name,
             peerURLs=[member.peer],
-            clientURLs=urls,
+            clientURLs=urls.get(member_id_of(member.identity)),
         )
         for member in backend.client.record.members
     ]
-    return pb.MemberListResponse(header=backend.header(0), members=listed)  # as in etcd
+    return pb.MemberListResponse(header=header, members=listed)
 
 
 _USE_THE_MANIFEST: Final = "members are changed in the cluster's manifest, not through etcd's API"

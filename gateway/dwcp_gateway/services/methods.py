@@ -56,7 +56,7 @@ _UNARY: Final[dict[str, tuple[Unary, str]]] = {
     "Maintenance.Defragment": (maintenance.defragment, "maintenance/defragment"),
     "Maintenance.Hash": (maintenance.hash_all, "maintenance/hash"),
     "Maintenance.HashKV": (maintenance.hash_kv, "maintenance/hashkv"),
-    "Maintenance.MoveLeader": (maintenance.refuse_move_leader, "maintenance/transfer-leadership"),
+    "Maintenance.MoveLeader": (maintenance.move_leader, "maintenance/transfer-leadership"),
     "Maintenance.Downgrade": (maintenance.refuse_downgrade, "maintenance/downgrade"),
     "Auth.AuthEnable": (auth.enable, "auth/enable"),
     "Auth.AuthDisable": (auth.disable, "auth/disable"),

@@ -26,7 +26,7 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import HandOver, Submit
 from dwcp_replica.consensus.epochs.protocol_choice import Preference, first_protocol
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
-from dwcp_replica.consensus.modes.placement import HandOverTimer, better_leader
+from dwcp_replica.consensus.modes.placement import HandOverTimer, RequestedHandOver, better_leader
 from dwcp_replica.consensus.modes.reach import Reach, reach
 from dwcp_replica.net.links import LinkMonitor, MeasureSettings
 from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
@@ -34,10 +34,14 @@ from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.supervisor import Work
 from dwcp_replica.store import Store
+from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.network_reporter import NetworkReporter
 
 PLACE_ROUNDS: Final = 60
 """The minimum number of measurement rounds before a leader hands over to a better placed one."""
+REQUEST_VALID_MS: Final = 10_000
+"""For how long members act on a request for another leader, in agreed time."""
+REQUEST_CHECK_S: Final = 0.02
 
 _log = logging.getLogger(__name__)
 
@@ -93,12 +97,10 @@ class ModeAgent:
 
     def parts(self) -> list[tuple[str, Work]]:
         """The background tasks, by name (consensus/background.py)."""
+        always: list[tuple[str, Work]] = [("modes", self.watch_mode), ("modes", self.move_leader)]
         if Feature.MEASURE in self._features:
-            return [
-                ("links", partial(self.links.run, self.after_round)),
-                ("modes", self.watch_mode),
-            ]
-        return [("modes", self.ask_repeatedly), ("modes", self.watch_mode)]
+            return [("links", partial(self.links.run, self.after_round)), *always]
+        return [("modes", self.ask_repeatedly), *always]
 
     async def ask_repeatedly(self) -> None:
         """Repeat the request for another protocol, even if links are not measured."""
@@ -171,6 +173,36 @@ class ModeAgent:
             numbers = {"commitMs": round(better.here_ms, 1), "thereMs": round(better.there_ms, 1)}
             _log.info("leader-placed", extra={"to": to, **numbers})
             self._engine.inbox.put(HandOver(better.leader))
+
+    async def move_leader(self) -> None:
+        """Act on each request for another leader."""
+        wanted: WantedLeader | None = None
+
+        def is_new() -> bool:
+            return self._store.modes.state.wanted_leader != wanted
+
+        while True:
+            await self._engine.watch(is_new)
+            if (wanted := self._store.modes.state.wanted_leader) is not None:
+                await self._hand_over_to(wanted)
+
+    async def _hand_over_to(self, wanted: WantedLeader) -> None:
+        request, until_ms = RequestedHandOver(), wanted.at_ms + REQUEST_VALID_MS
+        while not request.is_over and self._store.start_ms + self._engine.clock_ms < until_ms:
+            status = self._engine.status
+            to = status.record.member_with(wanted.member)
+            if to is None or status.me is None:
+                return
+            if to == status.me:
+                self._turns.keep(_now_ms())
+            if request.is_due(
+                (status.epoch, status.view),
+                arrived=status.primary == to,
+                leads=self._engine.takes_part and status.primary == status.me,
+                rotates=status.record.protocol == "pbft",
+            ):
+                self._engine.inbox.put(HandOver(to))
+            await asyncio.sleep(REQUEST_CHECK_S)
 
     # --- acting ---------------------------------------------------------------------------------
 

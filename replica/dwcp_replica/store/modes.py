@@ -9,6 +9,9 @@ A decision does not switch the protocol by itself. Each member compares it with 
 and asks for a switch if they differ (consensus/epochs). Two things do not change the decision:
 a fail-over to PBFT, and a mode that the admin forces. The latter is part of the epoch record, and
 members ask for no switch while it applies.
+
+An administrator's request for another leader is stored here too. The members act on it
+(node/mode_agent.py).
 """
 
 from __future__ import annotations
@@ -21,7 +24,14 @@ from msgspec import Struct
 
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.members.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
+from dwcp.wire.members.modes import (
+    HandOverRequest,
+    HandOverResponse,
+    ModeSetRequest,
+    ModeSetResponse,
+    NetworkReport,
+    NetworkReported,
+)
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord, ModePolicy
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
@@ -46,6 +56,9 @@ from dwcp_replica.store.sessions import RefusalReason
 MODES: Final = b"\x05"
 REPORTS_LIVE: Final = 12
 """A report counts for this many measuring intervals."""
+HAND_OVER_GAP_MS_MIN: Final = 30_000
+HAND_OVER_GAP_TIMEOUTS: Final = 15
+"""A hand-over to a faulty member stops the service for a few request timeouts."""
 _PPM: Final = 1_000_000
 
 
@@ -71,6 +84,13 @@ class Switched(Struct, frozen=True, array_like=True):
     network: NetworkReport
 
 
+class WantedLeader(Struct, frozen=True, array_like=True):
+    """The key of the member that should lead, and the agreed time of that request."""
+
+    member: bytes
+    at_ms: int
+
+
 class ModeState(Struct, frozen=True, array_like=True):
     """Everything that is stored. decide.Decision explains the first fields."""
 
@@ -82,6 +102,7 @@ class ModeState(Struct, frozen=True, array_like=True):
     switches: int = 0
     last: Switched | None = None
     reports: tuple[TimedReport, ...] = ()
+    wanted_leader: WantedLeader | None = None
 
 
 _decode: Callable[[bytes], ModeState] = decoder(ModeState)
@@ -179,7 +200,8 @@ class ModeTable:
         """Write the record. Nothing is stored as long as nobody has reported or chosen anything."""
         if self.state == self._first and self._saved is None:
             return
-        data = encode(self.state)
+        fields = msgspec.structs.astuple(self.state)
+        data = encode(fields if self.state.wanted_leader else fields[:-1])  # keeps older digests
         if data != self._saved:
             self._records.set(MODES, data)
             self._saved = data
@@ -291,6 +313,28 @@ class ModeTable:
             self.state = before  # the envelope's other operations stay
             raise
         return ModeSetResponse(self.mode.value, request.mode)
+
+    def hand_over(
+        self, request: HandOverRequest, now_ms: int, *, may: bool
+    ) -> HandOverResponse | Failure:
+        """Store a request for another leader, unless the last one was a moment ago."""
+        if not may:
+            return failures.PERMISSION_DENIED
+        if self._record.member_with(request.member) is None:
+            return Failure(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+        # Each hand-over pauses writes. Without a gap, one client could pause them forever.
+        timeout_ms = self._record.parameters.request_timeout_ms
+        gap_ms = max(HAND_OVER_GAP_MS_MIN, HAND_OVER_GAP_TIMEOUTS * timeout_ms)
+        last = self.state.wanted_leader
+        if last is not None and (left_ms := last.at_ms + gap_ms - now_ms) > 0:
+            return Failure(
+                Code.FAILED_PRECONDITION,
+                f"the leader can be moved only once in {gap_ms // 1000} s: "
+                f"try again in {(left_ms + 999) // 1000} s",
+            )
+        wanted = WantedLeader(request.member, now_ms)
+        self.state = msgspec.structs.replace(self.state, wanted_leader=wanted)
+        return HandOverResponse()
 
     def _decision(self) -> Decision:
         state = self.state

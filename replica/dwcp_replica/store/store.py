@@ -15,7 +15,7 @@ The whole state is in `Records`. The first byte of a key is the kind of record:
 
     00  index, agreed time and counters      03  which machine a user embeds
     01  a session                            04  the state of that machine
-    02  a stored answer                      05  the mode and the network reports
+    02  a stored answer                      05  the mode, network reports, the wanted leader
     06  steps that failed
     10 to 1f  keys, leases and others, see layout.py
 """
@@ -40,7 +40,7 @@ from dwcp.wire.envelope import (
     decode_batch,
     decode_body,
 )
-from dwcp.wire.members.modes import ModeSetRequest
+from dwcp.wire.members.modes import HandOverRequest, ModeSetRequest
 from dwcp.wire.operations import (
     CloseSession,
     Command,
@@ -615,6 +615,9 @@ class Store:
             case ModeSetRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.set(operation, self.applied_index, self.stamp_ms, may=may), 0
+            case HandOverRequest():
+                may = self._keys.access.may_administer(client)
+                return self.modes.hand_over(operation, self.stamp_ms, may=may), 0
             case _:
                 return self._keys.execute(operation, answer_bytes, client, budget)
 

@@ -119,7 +119,8 @@ async def steps(directory: Path, source: str) -> None:
         await ctl.run("put", "w", "x")
         assert [await line_of(watching) for _ in range(3)] == ["PUT", "w", "x"]
         await end(watching)
-        assert (await ctl.json("member", "list"))["members"][0]["clientURLs"] == [
+        members = (await ctl.json("member", "list"))["members"]
+        assert [url for one in members for url in one.get("clientURLs", ())] == [
             f"http://{address}"
         ]
         code, answer = await post(f"http://{address}/v3/kv/range", key="dw==")

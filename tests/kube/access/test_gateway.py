@@ -125,7 +125,9 @@ def test_a_client_outside_connects_through_a_node_port(cluster: Cluster, tmp_pat
     for covered in (name, node, f"guarded-gateway.{cluster.namespace}.svc.{DNS_DOMAIN}"):
         outsider.wait_for(node, port, covered)
     members = outsider.wait_for(node, port, name)
-    assert members[0]["clientURLs"] == [f"https://{name}:{port}"]
+    assert [url for one in members for url in one.get("clientURLs", ())] == [
+        f"https://{name}:{port}"
+    ]
     with pytest.raises(ssl.SSLCertVerificationError):
         outsider.call(node, port, "other.example.com", "cluster/member/list")
 

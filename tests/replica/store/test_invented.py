@@ -18,6 +18,7 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
     Command,
     EnvelopeFailure,
+    HandOverRequest,
     KeyOperation,
     MemberOperation,
     ModeSetRequest,
@@ -57,7 +58,11 @@ def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> 
     session, sequence = opened(driver, seed), 0
     answers: Counter[str] = Counter()
     for number in range(ENVELOPES):
-        shape = Operation if draw.random() < 0.1 else KeyOperation | Command | ModeSetRequest
+        shape = (
+            Operation
+            if draw.random() < 0.1
+            else KeyOperation | Command | ModeSetRequest | HandOverRequest
+        )
         asked = operations(draw, shape, draw.choice((1, 1, 2, 5)))
         sequence += 1
         acked = draw.randint(max(0, sequence - 5), sequence - 1)

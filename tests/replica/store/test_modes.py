@@ -10,7 +10,14 @@ import pytest
 
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
-from dwcp.wire.members.modes import ModeSetRequest, ModeSetResponse, NetworkReport, NetworkReported
+from dwcp.wire.members.modes import (
+    HandOverRequest,
+    HandOverResponse,
+    ModeSetRequest,
+    ModeSetResponse,
+    NetworkReport,
+    NetworkReported,
+)
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -21,8 +28,8 @@ from dwcp.wire.operations import (
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import Member, ModePolicy
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
-from dwcp_replica.store import RefusalReason, Store
-from dwcp_replica.store.modes import REPORTS_LIVE
+from dwcp_replica.store import RefusalReason, Store, failures
+from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
 from dwcp_replica.store.records import MemoryRecords
 from support.store.driver import ALICE, BOB, NOW_MS
 from support.store.member_log import AUTO, GBPS, MemberLog, genesis_of, unsigned_envelope
@@ -256,3 +263,20 @@ def test_the_digest_does_not_depend_on_the_epoch_that_is_known_between_entries()
     log.round([1, 1, 1, 1])
     log.store.enter(msgspec.structs.replace(log.genesis, epoch=2))
     assert log.mode == "Internet", "detection starts from the mode that ran"
+
+
+def test_only_an_administrator_asks_for_a_leader_and_only_once_in_a_while() -> None:
+    log = MemberLog(4)
+    first, second = (HandOverRequest(member.identity) for member in log.genesis.members[:2])
+    log.client(AccessSetRequest(BOB.public_key, Access()))
+    assert log.client(first, BOB.public_key) == failures.PERMISSION_DENIED
+    assert "bad leader transferee" in repr(log.client(HandOverRequest(BOB.public_key)))
+    assert log.store.modes.state.wanted_leader is None
+    assert log.client(first) == HandOverResponse()
+    log.store.commit()
+    log.store = Store(log.genesis, records=log.store.storage)
+    log.now_ms += HAND_OVER_GAP_MS_MIN - 1
+    assert "try again in 1 s" in repr(log.client(second))
+    log.now_ms += 1
+    assert log.client(second) == HandOverResponse()
+    assert log.store.modes.state.wanted_leader == WantedLeader(second.member, log.now_ms)

@@ -99,7 +99,6 @@ LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
     Refusal("keys have at most 464 bytes", "KV|Lock|Election", "[23] a key has at most 464 bytes"),
     Refusal("change members in the", "Cluster.Member(Add|Remove|Update|Promote)", "12 members"),
-    Refusal("replicas choose their leader", "Maintenance.MoveLeader", "12 replicas choose"),
     Refusal("there is only one version of the storage", "Maintenance.Downgrade", "12 there is"),
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),
     Refusal("if it exceeds the [budget of an operation]", "KV.Txn", "8 .*too many keys"),
@@ -146,7 +145,7 @@ REFUSALS: Final = (
 )
 MASKS: Final = (
     Mask(
-        "`header.raft_term` is always 1, and `header.member_id` names the first member",
+        "`header.member_id` names the leader, and `header.raft_term` is its term",
         "ResponseHeader",
         _cleared("raft_term", "member_id", "cluster_id"),
     ),
@@ -158,8 +157,8 @@ MASKS: Final = (
         "AuthRoleGetResponse",
         _sort_permissions,
     ),
-    Mask("lists the replicas", "MemberListResponse", _only_header),
-    Mask("always names the first member as the leader", "StatusResponse", _only_header),
+    Mask("lists the members", "MemberListResponse", _only_header),
+    Mask("the same on all gateways", "StatusResponse", _only_header),
     Mask("alarms apply to the whole cluster", "AlarmMember", _cleared("memberID")),
     Mask(
         "the hashes differ from etcd's, and so can the revisions beside them",

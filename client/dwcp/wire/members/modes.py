@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from dwcp.wire.records import Mode
-from dwcp.wire.signing import Count
+from dwcp.wire.signing import Count, PublicKey
 
 Microseconds = Annotated[int, Meta(ge=0, le=3_600_000_000)]
 
@@ -53,6 +53,16 @@ class ModeSetResponse(Struct, frozen=True, array_like=True, tag="mode_set"):
 
     mode: Mode
     forced: Mode | None = None
+
+
+class HandOverRequest(Struct, frozen=True, array_like=True, tag="hand_over"):
+    """Ask the leader to hand over to the member with this key. Requires admin rights."""
+
+    member: PublicKey
+
+
+class HandOverResponse(Struct, frozen=True, array_like=True, tag="hand_over"):
+    """The request was accepted. The leader hands over only if the member can lead at once."""
 
 
 def describe_network(

@@ -14,6 +14,9 @@ A change interrupts the service briefly, so it must save at least SHARE and LEAS
     PBFT   the lead moves to the next member in a fixed order. To reach a certain member, it passes
            through all members between. Each finds the same reason and passes the lead on, at most
            once in `wait_ms`.
+
+An administrator can also ask for a certain leader. The lead then takes the same way, and
+`RequestedHandOver` limits what one request can cost.
 """
 
 from __future__ import annotations
@@ -132,3 +135,32 @@ class HandOverTimer:
     def gave(self, now_ms: int) -> None:
         """This member passes the lead on now."""
         self.since_ms = self.gave_ms = now_ms
+
+    def keep(self, now_ms: int) -> None:
+        """An administrator has chosen this member, so it waits before it passes the lead on."""
+        self.since_ms = now_ms
+
+
+@dataclass(slots=True)
+class RequestedHandOver:
+    """One member's part in one request for another leader.
+
+    A member hands over in at most one of its terms, and never once the wanted member has had its
+    turn. So the lead cannot circle back to a member that takes it and then stalls.
+    """
+
+    is_over: bool = False
+    led: tuple[int, int] | None = None
+
+    def is_due(self, term: tuple[int, int], *, arrived: bool, leads: bool, rotates: bool) -> bool:
+        """True if this member should hand over now.
+
+        `term` is (epoch, view), and with `arrived` it belongs to the wanted member. With `rotates`
+        (PBFT), asking again is free: a primary waits until the others have reported its view. A
+        Raft leader tries only once, because it proposes nothing during an attempt.
+        """
+        self.is_over |= arrived or self.led not in (None, term)
+        if self.is_over or not leads:
+            return False
+        self.led, self.is_over = term, not rotates
+        return True

@@ -11,6 +11,7 @@ from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.modes.placement import (
     LONGEST_MS,
     HandOverTimer,
+    RequestedHandOver,
     believed_ms,
     better_leader,
 )
@@ -115,3 +116,23 @@ def test_a_new_raft_leader_waits_before_it_hands_over(*, rotates: bool) -> None:
     turns = HandOverTimer(wait_ms=100, since_ms=0)
     assert turns.note_role(500, leads=True, rotates=rotates) is rotates
     assert turns.note_role(600, leads=True, rotates=rotates)
+
+
+@pytest.mark.parametrize(
+    ("rotates", "views", "due"),
+    [
+        (False, [1, 1, 3], [True, False, False]),  # a failed attempt is not repeated
+        (True, [1, 1, 2, 5], [True, True, False, False]),  # the lead has come back
+        (True, [2, 3], [False, True]),  # the lead passes through this member
+        (True, [2, 4, 5], [False, False, False]),  # the wanted member has had its turn
+    ],
+)
+def test_one_request_makes_a_member_hand_over_in_one_term_at_most(
+    rotates: bool, views: list[int], due: list[bool]
+) -> None:
+    """This member leads the odd views, and the wanted member leads view 4."""
+    request = RequestedHandOver()
+    assert due == [
+        request.is_due((0, view), arrived=view == 4, leads=view % 2 == 1, rotates=rotates)
+        for view in views
+    ]
