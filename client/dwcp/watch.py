@@ -17,7 +17,7 @@ class Watch:
     """The changes of some keys: an asynchronous iterator of `WatchResponse`.
 
     Get one from `Client.watch`. It delivers every event once and in order, even if members fail or
-    lie. If you stop reading, it pauses after about 1,000 events, and continues when you do.
+    lie. If you stop reading, it pauses after 1,000 events or 4 MiB, and continues when you do.
 
     Raises:
         Compacted: While you iterate, if the next events have been compacted.

@@ -12,13 +12,14 @@ from typing import Final, Protocol, Self
 from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp._watches.broadcast import Interest, Streams
-from dwcp._watches.watch_core import WatchCore
+from dwcp._watches.watch_core import WatchCore, size_bytes_of
 from dwcp.results import WatchResponse
 from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.watch import Filter, Page, Pull
 
 EVENTS_WAITING_MAX: Final = 1000
-"""A watch pauses while this many events wait for its consumer."""
+BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
+"""A watch pauses while this many events, or bytes, wait for its consumer."""
 TICK_S: Final = 1.0
 """The period in which each member's empty pages are limited."""
 
@@ -55,7 +56,7 @@ class Subscription:
         self._progress = progress
         self._entered = False
         self._responses: deque[WatchResponse] = deque()
-        self._events = 0
+        self._events = self._bytes = 0
         self._is_paused = False
         self._failure: errors.DWCPError | None = None
         self._changed = asyncio.Event()
@@ -126,7 +127,8 @@ class Subscription:
         response = self._responses.popleft()
         self._consumed = response.revision
         self._events -= len(response.events)
-        if self._is_paused and self._events <= EVENTS_WAITING_MAX // 2:
+        self._bytes -= sum(map(size_bytes_of, response.events))
+        if self._is_paused and self._filled <= 1 / 2:
             self._is_paused = False
             self._watches.resume(self)
         return response
@@ -138,8 +140,12 @@ class Subscription:
     @property
     def is_full(self) -> bool:
         """See Subscriber."""
-        self._is_paused = self._is_paused or self._events >= EVENTS_WAITING_MAX
+        self._is_paused = self._is_paused or self._filled >= 1
         return self._is_paused
+
+    @property
+    def _filled(self) -> float:
+        return max(self._events / EVENTS_WAITING_MAX, self._bytes / BYTES_WAITING_MAX)
 
     def take(self, response: WatchResponse) -> None:
         """See Subscriber."""
@@ -154,6 +160,7 @@ class Subscription:
             self._responses.pop()
         self._responses.append(response)
         self._events += len(response.events)
+        self._bytes += sum(map(size_bytes_of, response.events))
         self._changed.set()
 
     def fail(self, failure: errors.DWCPError) -> None:

@@ -25,6 +25,7 @@ from dwcp.wire.codes import Code
 from dwcp_gateway.migrate import key_copy
 from dwcp_gateway.migrate.authentication import check_protected
 from dwcp_gateway.migrate.leases import Leases
+from dwcp_gateway.migrate.response_queue import ResponseQueue
 from dwcp_gateway.migrate.stores import (
     ALL_AFTER,
     FIRST_KEY,
@@ -41,7 +42,7 @@ POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5
 HISTORY_S: Final = 300.0
 """Comparisons and reads need the follower's history for as long as they take."""
-RESPONSES_WAITING_MAX: Final = 1000
+BYTES_WAITING_MAX: Final = 16 * 1024 * 1024
 _PERMANENT: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
 _Changes: TypeAlias = "asyncio.Queue[pb.WatchResponse | Exception]"
@@ -101,7 +102,7 @@ class Follower:
         """The follower's revision at which the position was written."""
         self._compare_all = False
         self._advanced = asyncio.Event()
-        self._waiting: _Changes = asyncio.Queue(RESPONSES_WAITING_MAX)
+        self._waiting: _Changes = ResponseQueue(BYTES_WAITING_MAX)
         self._reading: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -126,7 +127,7 @@ class Follower:
 
     def listen(self, revision: int) -> None:
         """Collect the leader's changes after a revision. Call it before `run` to save time."""
-        self._waiting = asyncio.Queue(RESPONSES_WAITING_MAX)
+        self._waiting = ResponseQueue(BYTES_WAITING_MAX)
         self._reading = asyncio.create_task(self._read(self._waiting, revision + 1))
 
     def stop_listening(self) -> None:

@@ -14,12 +14,13 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from dwcp import errors
+from dwcp_gateway.migrate.response_queue import ResponseQueue
 from dwcp_gateway.migrate.roles import Roles
 from dwcp_gateway.proto import rpc_pb2 as pb
 
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
-ANSWERS_WAITING_MAX: Final = 64
+BYTES_WAITING_MAX: Final = 1024 * 1024
 PROGRESS_S: Final = 0.05
 DRAIN_S: Final = 5.0
 """How long the old leader may take to deliver its remaining events."""
@@ -57,7 +58,7 @@ class _Relay:
         """How many of the next watches the client already has."""
         self._progress_asked = False
         self._requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
-        self._answers: _Answers = asyncio.Queue(ANSWERS_WAITING_MAX)
+        self._answers: _Answers = ResponseQueue(BYTES_WAITING_MAX)
         self._complete = True
         """The old leader has delivered everything."""
 
@@ -101,7 +102,7 @@ class _Relay:
         roles = self._roles.next
         assert roles is not None, "the roles have moved"
         self._roles, complete, self._complete = roles, self._complete, True
-        self._requests, self._answers = asyncio.Queue(), asyncio.Queue(ANSWERS_WAITING_MAX)
+        self._requests, self._answers = asyncio.Queue(), ResponseQueue(BYTES_WAITING_MAX)
         first = roles.revisions.floor + 1
         if complete and self._token:
             # The new leader doesn't know the token. The client logs in, and continues from here.

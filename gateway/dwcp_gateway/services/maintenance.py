@@ -38,7 +38,9 @@ DEFRAGMENT_POLL_S_MAX: Final = 1.0
 MOVE_POLL_S: Final = 0.1
 BAD_TARGET: Final = "etcdserver: bad leader transferee"
 NOT_MOVED: Final = "etcdserver: request timed out, leader transfer took too long"
-BLOB_BYTES: Final = 1024 * 1024
+BLOB_BYTES: Final = 32 * 1024
+CHECKSUM_BYTES: Final = 32
+"""As in etcd, a snapshot's checksum follows in a message of its own."""
 
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
@@ -117,10 +119,10 @@ async def snapshot(
         await backend.rights.permit_method("Maintenance.Snapshot")  # root may have lost its role
         revision, file = await snapshot_file(backend)
         with file:
-            left = file.seek(0, 2)
+            left = file.seek(0, 2) - CHECKSUM_BYTES
             file.seek(0)
-            while blob := file.read(BLOB_BYTES):
-                left -= len(blob)
+            while blob := file.read(min(left, BLOB_BYTES) or CHECKSUM_BYTES):
+                left = max(left - len(blob), 0)
                 yield pb.SnapshotResponse(
                     header=backend.header(revision),
                     remaining_bytes=left,
