@@ -9,6 +9,7 @@ can reach the gateway has its client's permissions. Bind it to localhost or run 
 | `process` | starts and stops a gateway |
 | `port` | one port for HTTP/1.1 and HTTP/2 |
 | `grpc`, `http` | gRPC and HTTP/2; JSON, WebSocket and health checks |
+| `health` | the checks behind all health endpoints |
 | `metrics`, `traced_servers` | Prometheus metrics and OpenTelemetry spans |
 | `services` | etcd's services; `services.methods` maps each method to its function |
 | `backends` | authenticates a caller, and chooses the client that it acts as |

@@ -31,6 +31,8 @@ REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit: 1.5 MiB, plus room for the encoding."""
 SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
 """The limit for a request that needs no credentials: signing in."""
+PROGRESS_NOTIFY_MS: Final = 600_000
+"""etcd's default interval for watches with `progress_notify`."""
 TERMS_PER_EPOCH: Final = 1_000_000
 """Terms restart in each epoch, but clients such as Patroni reject a term that has gone back."""
 
@@ -64,6 +66,7 @@ class Backend:
         self.client = client
         self.driver = driver_of(client)
         self.timeout_ms = timeout_ms
+        self.progress_notify_ms = PROGRESS_NOTIFY_MS
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None
         """The users and roles. None if the server authenticates callers in another way."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +23,8 @@ from dwcp_gateway.auth.account_store import open_accounts
 from dwcp_gateway.auth.rights import NEEDS, AccountRights, Need, need_of
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.auth.user_file import UserFile
-from dwcp_gateway.backend import Backend
+from dwcp_gateway.backend import PROGRESS_NOTIFY_MS, Backend
+from dwcp_gateway.health import Health, check_backend
 
 _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"
@@ -42,6 +43,7 @@ class Backends:
 
     def __init__(self, own: Backend, by_client: Mapping[str, Backend] | None = None) -> None:
         self.own = own
+        self.health = Health(partial(check_backend, own))
         self._by_client = by_client or {}
         self._backend_of = lru_cache(CALLERS_REMEMBERED_MAX)(self._new_backend)
 
@@ -99,7 +101,11 @@ class Backends:
 
 
 async def open_backends(
-    stack: AsyncExitStack, source: Path | ClientFiles, timeout_ms: int, users: Path | None
+    stack: AsyncExitStack,
+    source: Path | ClientFiles,
+    timeout_ms: int,
+    users: Path | None,
+    progress_notify_ms: int = PROGRESS_NOTIFY_MS,
 ) -> Backends:
     """Run the default client until `stack` ends. With a user file, run all clients of a directory.
 
@@ -127,7 +133,7 @@ async def open_backends(
         open_accounts(client, timeout_ms, secret, lambda: own.newest, file)
     )
     for backend in (own, *by_client.values()):
-        backend.accounts = accounts
+        backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
     return Backends(own, by_client)
 
 

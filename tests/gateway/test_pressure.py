@@ -17,9 +17,9 @@ import grpc
 import pytest
 
 from dwcp import Code
+from dwcp_gateway import health
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2 import frame
-from dwcp_gateway.http import health
 from dwcp_gateway.json_mapping import BadMessageError, decode_json, message_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import txn_of

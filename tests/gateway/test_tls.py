@@ -19,7 +19,7 @@ from dwcp import errors
 from dwcp.wire.operations import Access, Grant
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
-from dwcp_gateway.http.health import why_unhealthy
+from dwcp_gateway.health import Checked, check_backend
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2
@@ -131,8 +131,8 @@ async def test_a_gateway_is_ready_even_if_its_client_may_not_read() -> None:
             await gateway.client.set_access(key, access)
             with pytest.raises(errors.Refused):
                 await gateway.client.get("health")
-            assert await why_unhealthy(gateway.backend, serializable=False) is None
-            assert await why_unhealthy(gateway.backend, serializable=True) is None
+            assert await check_backend(gateway.backend, serializable=False) == Checked()
+            assert await check_backend(gateway.backend, serializable=True) == Checked()
 
 
 async def test_only_certificates_of_the_client_authority_are_accepted(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _LAST_HEADERS: Final = END_HEADERS | END_STREAM
 
 NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0, 1, 3, 5, 6
-REFUSED_STREAM, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 9, 11
+REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 8, 9, 11
 
 FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame, in both directions. Every client accepts this size."""
@@ -108,6 +108,7 @@ class Stream:
         "body",
         "connection",
         "credit",
+        "deadline",
         "ended",
         "headers",
         "held_bytes",
@@ -137,6 +138,8 @@ class Stream:
         self.ready_bytes = STREAM_WINDOW
         self.work: Work | None = None
         """Cancelled when the client cancels the call."""
+        self.deadline: asyncio.TimerHandle | None = None
+        """Cancelled when the stream ends."""
         self.credit = 0
         """The window for our data, minus the initial window, which the client can change."""
         self.held_bytes = 0
@@ -237,7 +240,7 @@ class Connection(asyncio.Protocol):
         self.full = False
         """The client reads more slowly than we write."""
         self.transport: asyncio.Transport
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
 
     # --- the transport's calls -------------------------------------------------------------------
 
@@ -302,7 +305,7 @@ class Connection(asyncio.Protocol):
         """Resume, because the client is reading again."""
         self.full = False
         self.transport.resume_reading()
-        self._loop.call_soon(self._push_all)  # a transport must not be written to in this call
+        self.loop.call_soon(self._push_all)  # a transport must not be written to in this call
         for stream in self._streams.values():
             stream.wake()
 
@@ -311,7 +314,7 @@ class Connection(asyncio.Protocol):
     async def drained(self) -> None:
         """Wait until no stream is open."""
         if self._streams:
-            self._drained = self._loop.create_future()
+            self._drained = self.loop.create_future()
             await self._drained
 
     def go_away(self) -> None:
@@ -340,6 +343,14 @@ class Connection(asyncio.Protocol):
         if (stream := self._streams.get(number)) is not None:
             self._cancel(stream)
 
+    def admit(self, stream: Stream, size_bytes: int) -> bool:
+        """Reserve memory for a request that grows after its arrival. False if there is no room."""
+        if self.requests_bytes + size_bytes > REQUESTS_BYTES_MAX:
+            return False
+        stream.reserve(size_bytes)
+        self._report()
+        return True
+
     def hold(self, size_bytes: int) -> None:
         """Called with the memory that the connection holds, whenever it may have changed."""
 
@@ -351,7 +362,7 @@ class Connection(asyncio.Protocol):
         stream.begun = True
         out = self._out
         if not out:
-            self._loop.call_soon(self._flush)
+            self.loop.call_soon(self._flush)
         if head:
             out += (pack(len(head) >> 8, len(head) & 255, HEADERS, END_HEADERS, number), head)
         window = self.stream_window + stream.credit
@@ -403,19 +414,19 @@ class Connection(asyncio.Protocol):
         To estimate bandwidth, Go's gRPC pings after each reply unless a ping is still unanswered.
         Answering all of them at once doubles the packets of a client that makes one call at a time.
         """
-        wait_s = 0.0 if self._pong else self._pong_due_s - self._loop.time()
+        wait_s = 0.0 if self._pong else self._pong_due_s - self.loop.time()
         self._pong += frame(PING, ACK, 0, payload)
         if wait_s <= 0:
             self._send_pong()
         else:
-            self._pong_timer = self._loop.call_later(wait_s, self._send_pong)
+            self._pong_timer = self.loop.call_later(wait_s, self._send_pong)
 
     def _send_pong(self) -> None:
         if self._pong_timer is not None:
             self._pong_timer.cancel()
         self._send(self._pong)
         self._pong, self._pong_timer = b"", None
-        self._pong_due_s = self._loop.time() + PING_GAP_S
+        self._pong_due_s = self.loop.time() + PING_GAP_S
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         self._received += len(payload)
@@ -607,7 +618,7 @@ class Connection(asyncio.Protocol):
         for stream in list(islice(self._streams.values(), _CANCELLATIONS_MAX)):
             self._cancel(stream)
         if self._streams:
-            self._loop.call_soon(self._cancel_some)
+            self.loop.call_soon(self._cancel_some)
 
     def _cancel(self, stream: Stream) -> None:
         """Remove a stream, and cancel its work."""
@@ -623,6 +634,8 @@ class Connection(asyncio.Protocol):
         del self._streams[stream.number]
         self.requests_bytes -= stream.held_bytes
         stream.held_bytes = 0
+        if stream.deadline is not None:
+            stream.deadline.cancel()
         stream.work = stream.on_ready = None  # they refer to the stream, and cycles are freed late
         if self._drained is not None and not self._streams and not self._drained.done():
             self._drained.set_result(None)
@@ -630,7 +643,7 @@ class Connection(asyncio.Protocol):
     def _send(self, data: bytes) -> None:
         """Queue data. All data from one iteration of the loop is sent in one write."""
         if not self._out:
-            self._loop.call_soon(self._flush)
+            self.loop.call_soon(self._flush)
         self._out.append(data)
 
     def _flush(self) -> None:

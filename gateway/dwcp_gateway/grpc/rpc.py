@@ -1,7 +1,6 @@
 """gRPC for the gateway: etcd's services under etcd's names, so that its clients work unchanged.
 
-A message is a flag (compressed or not), its length in 4 bytes, and protobuf. An answer ends with
-trailers that hold the status: a number, and a text when it isn't 0.
+An answer ends with trailers that hold the status: a number, and a text when it isn't 0.
 (The page "gRPC over HTTP2" of the gRPC project.)
 """
 
@@ -9,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import struct
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing, suppress
@@ -29,11 +27,21 @@ from dwcp_gateway.backend import (
     REQUEST_BYTES_MAX,
     SMALL_REQUEST_BYTES_MAX,
     Backend,
-    check_size,
     code_of,
 )
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
-from dwcp_gateway.grpc.http2 import Connection, Stream
+from dwcp_gateway.grpc import health
+from dwcp_gateway.grpc.framing import (
+    PREFIX,
+    check_encoding,
+    compressed,
+    decompressed,
+    framed,
+    message_end,
+    plain_size,
+    timeout_s,
+)
+from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
 from dwcp_gateway.grpc.http2_headers import header_block
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.metrics import GatewayMetrics
@@ -43,10 +51,10 @@ from dwcp_gateway.services.ranges import read_large_range
 from dwcp_runtime.listener import Accepted
 
 SHUTDOWN_S: Final = 2.0
-_PREFIX: Final = struct.Struct(">BL")
 _STATUS_200: Final = b"\x88"
 """RFC 7541, appendix A, entry 8."""
 _HEAD: Final = _STATUS_200 + header_block((b"content-type", b"application/grpc"))
+_GZIP_HEAD: Final = _HEAD + header_block((b"grpc-encoding", b"gzip"))
 _OK: Final = header_block((b"grpc-status", b"%d" % Code.OK))
 _UNKNOWN: Final = header_block((b"grpc-status", b"%d" % Code.UNKNOWN))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
@@ -74,7 +82,8 @@ class RpcServer:
     def __init__(self, backends: Backends, metrics: GatewayMetrics) -> None:
         self._backends = backends
         self.metrics = metrics
-        self._methods = {method.path.encode(): method for method in METHODS.values()}
+        served = (*METHODS.values(), health.CHECK, health.WATCH)
+        self._methods = {method.path.encode(): method for method in served}
         self._connections: set[_RpcConnection] = set()
 
     def connection(self) -> Connection:
@@ -99,16 +108,28 @@ class RpcServer:
             stream.ready_bytes = SMALL_REQUEST_BYTES_MAX
             stream.on_ready = partial(stream.answer, _NOT_GRPC, text, _UNKNOWN)
             return
-        path = stream.headers.get(b":path", b"")
+        headers = stream.headers
+        path = headers.get(b":path", b"")
         method = self._methods.get(path)
         if method is None:
             _refuse(stream, Code.UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
-        elif method.name in self.unary:
-            stream.ready_bytes = SMALL_REQUEST_BYTES_MAX + _PREFIX.size
-            stream.on_ready = partial(self._call, stream, method)
-        else:
+            return
+        try:
+            if (encoding := headers.get(b"grpc-encoding")) is not None:
+                check_encoding(encoding)
+            if (timeout := headers.get(b"grpc-timeout")) is not None:
+                stream.deadline = stream.connection.loop.call_later(
+                    timeout_s(timeout), _expire, stream
+                )
+        except errors.Refused as refused:
+            self.metrics.answered(method.path, _fail(stream, method, refused), time.monotonic())
+            return
+        if method.server_streams:
             stream.reserve(_CALL_BYTES)
             _start(self.metrics, stream, method, partial(self._stream, stream, method))
+        else:
+            stream.ready_bytes = SMALL_REQUEST_BYTES_MAX + PREFIX.size
+            stream.on_ready = partial(self._call, stream, method)
 
     def _call(self, stream: Stream, method: Method) -> None:
         """Start a unary call whose request has arrived, or is too large to wait for."""
@@ -122,13 +143,13 @@ class RpcServer:
     def _call_directly(self, stream: Stream, method: Method, began_s: float) -> bool:
         """Start a call without a task. Returns False if it needs one."""
         direct = self.direct.get(method.name)
-        if direct is None:
+        if direct is None or stream.body[:1] != b"\0" or _uses_gzip(stream):
             return False
         backend = self._backends.choose_now(method.name, _caller(stream))
         if backend is None:
             return False
         _port(stream).trust()  # only now: strangers must keep their small share of the port
-        operation = direct.operation_of(_only_request(stream, method))
+        operation = direct.operation_of(decode(method, _only_message(stream)))
         if not backend.rights.permits_now(operation):
             return False
         _DirectCall(self.metrics, stream, method, direct, backend, operation, began_s).submit()
@@ -143,23 +164,32 @@ class RpcServer:
 
     async def _unary(self, stream: Stream, method: Method) -> None:
         backend = await self._choose(stream, method)
-        bytes_max = SMALL_REQUEST_BYTES_MAX if method.name in PUBLIC_METHODS else REQUEST_BYTES_MAX
-        if _message_end(stream.body, bytes_max) is None or not stream.ended:
-            while not stream.ended and len(stream.body) <= bytes_max + _PREFIX.size:
+        bytes_max = _bytes_max(method)
+        if message_end(stream.body, bytes_max) is None or not stream.ended:
+            while not stream.ended and len(stream.body) <= bytes_max + PREFIX.size:
                 await stream.wait_for_data()
-                _message_end(stream.body, bytes_max)
+                message_end(stream.body, bytes_max)
             await _port(stream).turn(len(stream.body))
             backend = await self._choose(stream, method)  # the caller may have lost its rights
-        answer = await self.unary[method.name][0](backend, _only_request(stream, method))
-        stream.answer(_HEAD, _framed(answer), _OK)
+        data = _only_message(stream)
+        if stream.body[0]:
+            data = await _decompress(stream, method, data)
+        request = decode(method, data)
+        if method is health.CHECK:
+            answer: Message = await health.check(self._backends.health, request)
+        else:
+            answer = await self.unary[method.name][0](backend, request)
+        await _send(stream, answer, _OK)
 
     async def _stream(self, stream: Stream, method: Method) -> None:
-        backend = await self._choose(stream, method)
-        async with aclosing(
-            self.streams[method.name][0](backend, _requests(stream, method))
-        ) as answers:
+        backend, requests = await self._choose(stream, method), _requests(stream, method)
+        if method is health.WATCH:
+            answers = health.watch(self._backends.health, requests)
+        else:
+            answers = self.streams[method.name][0](backend, requests)
+        async with aclosing(answers):
             async for answer in answers:
-                stream.answer(b"" if stream.begun else _HEAD, _framed(answer), b"")
+                await _send(stream, answer, b"")
                 if stream.is_full:
                     await stream.wait_for_room()
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
@@ -205,7 +235,7 @@ class _DirectCall:
         try:
             empty = backend.empty_answer(answered)
             answer = empty if result == direct.empty else direct.answer_of(result, empty.header)
-            self._stream.answer(_HEAD, _framed(answer), _OK)
+            self._stream.answer(_HEAD, framed(answer), _OK)
         except Exception as error:  # noqa: BLE001 the caller gets the error
             return self.set_exception(error)
         return self._metrics.answered(self._method.path, _SUCCEEDED, self._began_s)
@@ -229,7 +259,7 @@ class _DirectCall:
     async def _read_pages(self, asked: RangeRequest) -> None:
         header, result = await read_large_range(self._backend, asked)
         answer = range_response(result, self._backend.header(header.revision))
-        self._stream.answer(_HEAD, _framed(answer), _OK)
+        await _send(self._stream, answer, _OK)
 
 
 def _start(
@@ -293,43 +323,71 @@ def _port(stream: Stream) -> Accepted:
     return stream.connection.port
 
 
+def _expire(stream: Stream) -> None:
+    """End a call whose deadline has passed."""
+    if stream.unsent:  # trailers would wait behind data that the client does not read
+        stream.connection.reset(stream.number, CANCEL)
+        return
+    work = stream.work
+    _refuse(stream, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+    if work is not None:
+        work.cancel()
+
+
+def _uses_gzip(stream: Stream) -> bool:
+    return stream.headers.get(b"grpc-encoding") == b"gzip"
+
+
+def _bytes_max(method: Method) -> int:
+    return SMALL_REQUEST_BYTES_MAX if method.name in PUBLIC_METHODS else REQUEST_BYTES_MAX
+
+
 async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream."""
     port = _port(stream)
     while True:
-        if (end := _message_end(stream.body)) is not None:
+        if (end := message_end(stream.body, _bytes_max(method))) is not None:
             port.charge(_TASK_S)
             await port.turn(end)
-            yield decode(method, stream.take(end)[_PREFIX.size :])
+            is_compressed, data = stream.body[0], stream.take(end)[PREFIX.size :]
+            if is_compressed:
+                data = await _decompress(stream, method, data)
+            yield decode(method, data)
+            if is_compressed:
+                stream.reserve(-len(data))
         elif stream.ended:
             return
         else:
             await stream.wait_for_data()
 
 
-def _only_request(stream: Stream, method: Method) -> Message:
+def _only_message(stream: Stream) -> bytes:
     """The request of a unary call. Raises errors.Refused, BadMessageError."""
-    end = _message_end(stream.body)
+    end = message_end(stream.body)
     if end is None:
         raise BadMessageError("the request has no message")
-    return decode(method, bytes(stream.body[_PREFIX.size : end]))
+    return bytes(stream.body[PREFIX.size : end])
 
 
-def _message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | None:
-    """Where the first buffered message ends, if it is complete. Raises errors.Refused."""
-    if len(body) < _PREFIX.size:
-        return None
-    compressed, size = _PREFIX.unpack_from(body)
-    if compressed:
-        raise errors.Refused(Code.UNIMPLEMENTED, "grpc: compressed messages are not supported")
-    check_size(size, bytes_max)  # by the announced size, before the message is buffered
-    end: int = _PREFIX.size + size
-    return None if len(body) < end else end
+async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
+    """Decompress a message, and count its memory against the connection. Raises errors.Refused."""
+    if not _uses_gzip(stream):
+        text = "grpc: compressed flag set with identity or empty encoding"
+        raise errors.Refused(Code.INTERNAL, text)
+    size_bytes = plain_size(data, _bytes_max(method))
+    # A few KiB on the wire can take 2 MiB for as long as the call waits.
+    if not stream.connection.admit(stream, size_bytes):
+        text = "etcdserver: too many requests: this connection has too many large calls open"
+        raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
+    return await decompressed(data, size_bytes, _port(stream))
 
 
-def _framed(answer: Message) -> bytes:
-    data = answer.SerializeToString()
-    return _PREFIX.pack(0, len(data)) + data
+async def _send(stream: Stream, answer: Message, trailers: bytes) -> None:
+    """Send an answer, compressed if the request was."""
+    head, message = _HEAD, framed(answer)
+    if _uses_gzip(stream):
+        head, message = _GZIP_HEAD, await compressed(message, _port(stream))
+    stream.answer(b"" if stream.begun else head, message, trailers)
 
 
 def _refuse(stream: Stream, code: int, message: str) -> None:

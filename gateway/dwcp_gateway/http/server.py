@@ -2,7 +2,7 @@
 
     POST /v3/kv/range, /v3/watch, ...                     etcd's JSON: see services/methods.py
     GET  the paths of methods that stream                 the same over a WebSocket
-    GET  /health, /version, /metrics, /openapi.json
+    GET  /health, /livez, /readyz, /version, /metrics, /openapi.json
 
 Each request is one operation of the client, which batches waiting operations into signed envelopes.
 Web pages from other origins are refused, and no CORS header is sent: otherwise any page could write
@@ -15,7 +15,6 @@ import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
-from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -36,7 +35,7 @@ from dwcp_gateway.backend import (
     code_of,
 )
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
-from dwcp_gateway.http.health import SharedCheck, show_metrics, why_unhealthy
+from dwcp_gateway.http.health import CHECKS, run_checks, show_metrics, why_unhealthy
 from dwcp_gateway.http.openapi import document
 from dwcp_gateway.json_mapping import Json, ObjectSplitter, decode_json, json_of, message_of
 from dwcp_gateway.metrics import GatewayMetrics
@@ -92,10 +91,6 @@ class JsonServer:
         self._backends = backends
         self._metrics = metrics
         self._mounts = mounts or {}
-        self._checks = {
-            serializable: SharedCheck(partial(self._why_unhealthy, serializable=serializable))
-            for serializable in (False, True)
-        }
 
     def runner(self) -> web.AppRunner:
         """The aiohttp runner. It cancels handlers on disconnect, so that watches don't leak."""
@@ -108,6 +103,9 @@ class JsonServer:
             if name in self.streams:
                 app.router.add_get(path, self._socket)
         app.router.add_get("/health", self._health)
+        for kind, names in CHECKS.items():
+            for below in ("", *(f"/{name}" for name in names)):
+                app.router.add_get(f"/{kind}{below}", self._run_checks)
         app.router.add_get("/version", self._version)
         app.router.add_get("/openapi.json", self._openapi)
         app.router.add_get("/metrics", self._show_metrics)
@@ -129,8 +127,7 @@ class JsonServer:
         body = await request.read()
         await take_turn(request, len(body))
         backend = await self._choose(request)  # the caller may have lost its rights meanwhile
-        message = message_of(METHODS[name].request, decode_json(body))
-        check_size(message.ByteSize())
+        message = _request_of(METHODS[name].request, body)
         return _json(json_of(await self.unary[name][0](backend, message)))
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
@@ -163,17 +160,16 @@ class JsonServer:
         return socket
 
     async def _health(self, request: web.Request) -> web.Response:
-        serializable = request.query.get("serializable") == "true"
-        reason = self._metrics.tls.problem() or await self._checks[serializable].result()
+        reason = self._metrics.tls.problem() or await why_unhealthy(self._backends.health, request)
         if reason is not None:
             return _json({"health": "false", "reason": reason}, 503)
         return _json({"health": "true", "reason": ""})
 
-    async def _why_unhealthy(self, *, serializable: bool) -> str | None:
-        return await why_unhealthy(self._backends.own, serializable=serializable)
+    async def _run_checks(self, request: web.Request) -> web.Response:
+        return await run_checks(self._backends.health, self._metrics, request)
 
     async def _version(self, _request: web.Request) -> web.Response:
-        return _json({"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION})
+        return _json(dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION))
 
     async def _openapi(self, _request: web.Request) -> web.Response:
         return _json(document())
@@ -248,6 +244,13 @@ def _is_cross_origin(request: web.Request) -> bool:
     return local is None or url.netloc != request.host
 
 
+def _request_of(kind: type[Message], data: bytes) -> Message:
+    """Decode a request, with gRPC's limit. Raises BadMessageError, errors.Refused."""
+    message = message_of(kind, decode_json(data))
+    check_size(message.ByteSize())
+    return message
+
+
 async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator[Message, None]:
     """The requests in a body, each as soon as it has arrived. Raises BadMessageError."""
     objects, empty = ObjectSplitter(), True
@@ -257,11 +260,11 @@ async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator
             empty = False
             release(request)
             await take_turn(request, len(one), _MESSAGE_S)
-            yield message_of(kind, decode_json(one))
+            yield _request_of(kind, one)
         if len(objects.rest) > BODY_BYTES_MAX:
             raise errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)
     if empty or objects.rest.strip():
-        yield message_of(kind, decode_json(bytes(objects.rest)))
+        yield _request_of(kind, bytes(objects.rest))
 
 
 async def _socket_requests(
@@ -274,7 +277,7 @@ async def _socket_requests(
         data = message.data
         await take_turn(request, len(data), _MESSAGE_S)
         release(request)
-        yield message_of(kind, decode_json(data.encode() if isinstance(data, str) else data))
+        yield _request_of(kind, data.encode() if isinstance(data, str) else data)
     raise ConnectionResetError("the client has closed the WebSocket")
 
 

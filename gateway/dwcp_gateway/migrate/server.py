@@ -27,6 +27,7 @@ from dwcp import errors
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
+from dwcp_gateway.health import Checked, Health
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.migrate.endpoints import Sides
@@ -53,6 +54,14 @@ class _Clients(Backends):
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
+        self.health = Health(self._check)
+
+    async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike
+        try:
+            await header_of(self._proxy.roles.leader)
+        except errors.DWCPError as error:
+            return Checked(str(error))
+        return Checked()
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
         """Return the caller, for any method."""
@@ -98,17 +107,6 @@ class _Http(JsonServer):
     unary = _UNARY
     streams = _STREAMS
 
-    def __init__(self, proxy: Proxy, metrics: GatewayMetrics) -> None:
-        super().__init__(_Clients(proxy), metrics)
-        self._proxy = proxy
-
-    async def _why_unhealthy(self, *, serializable: bool) -> str | None:  # noqa: ARG002 both alike
-        try:
-            await header_of(self._proxy.roles.leader)
-        except errors.DWCPError as error:
-            return str(error)
-        return None
-
     async def _show_metrics(self, _request: web.Request) -> web.Response:
         text = generate_latest(self._metrics.registry)
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
@@ -116,8 +114,8 @@ class _Http(JsonServer):
 
 def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
     """The proxy's HTTP/1 and gRPC servers, for `dwcp_gateway.port.open_port`."""
-    metrics = GatewayMetrics()
-    return _Http(proxy, metrics).runner(), _Rpc(_Clients(proxy), metrics)
+    clients, metrics = _Clients(proxy), GatewayMetrics()
+    return _Http(clients, metrics).runner(), _Rpc(clients, metrics)
 
 
 class Status(msgspec.Struct, frozen=True):

@@ -140,9 +140,9 @@ class Method:
     server_streams: bool
 
 
-def methods() -> Iterator[Method]:
-    """All methods, as the descriptors list them."""
-    for file in FILES:
+def methods(*files: FileDescriptor) -> Iterator[Method]:
+    """All methods of these files."""
+    for file in files:
         for service in file.services_by_name.values():
             for method in service.methods:
                 yield _method(service.full_name, service.name, method)
@@ -158,5 +158,5 @@ def _method(service_path: str, service: str, descriptor: MethodDescriptor) -> Me
     )
 
 
-METHODS: Final = {method.name: method for method in methods()}
+METHODS: Final = {method.name: method for method in methods(*FILES)}
 assert METHODS.keys() == UNARY.keys() | STREAMS.keys(), "each method has its function"

@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from dwcp.wire.codes import Code
-from dwcp_gateway.http import health
+from dwcp_gateway import health
 from dwcp_gateway.http.server import BODY_BYTES_MAX
 from support.client.loopback import altered
 from support.gateway.harness import Running, running

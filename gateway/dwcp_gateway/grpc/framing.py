@@ -1,0 +1,108 @@
+"""gRPC's framing of messages, gzip, and the header with a call's deadline.
+
+A message is a flag (compressed or not), its length in 4 bytes, and protobuf. The errors have the
+codes and texts of Go's gRPC, which etcd uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+import zlib
+from typing import Final
+
+from google.protobuf.message import Message
+
+from dwcp import errors
+from dwcp.wire.codes import Code
+from dwcp_gateway.backend import REQUEST_BYTES_MAX, check_size
+from dwcp_runtime.listener import Accepted
+
+PREFIX: Final = struct.Struct(">BL")
+ANSWER_BYTES_MAX: Final = 2**31 - 1
+"""etcd's limit for one answer."""
+_GZIP: Final = 16 + zlib.MAX_WBITS
+_SLICE_BYTES: Final = 64 * 1024
+"""Compressing this much takes about a millisecond."""
+_UNIT_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+
+
+def timeout_s(header: bytes) -> float:
+    """Parse `grpc-timeout`: up to eight digits and a unit. Raises errors.Refused."""
+    digits, unit_s = header[:-1], _UNIT_S.get(header[-1:])
+    if unit_s is None or len(digits) > 8 or not digits.isdigit():
+        raise errors.Refused(Code.INTERNAL, f"malformed grpc-timeout: {_quoted(header)}")
+    return int(digits) * unit_s
+
+
+def check_encoding(header: bytes) -> None:
+    """Refuse a `grpc-encoding` that we cannot read."""
+    if header not in (b"gzip", b"identity", b""):
+        text = f"grpc: Decompressor is not installed for grpc-encoding {_quoted(header)}"
+        raise errors.Refused(Code.UNIMPLEMENTED, text)
+
+
+def message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | None:
+    """Where the first buffered message ends, if it is complete. Raises errors.Refused."""
+    if len(body) < PREFIX.size:
+        return None
+    flag, size = PREFIX.unpack_from(body)
+    if flag > 1:
+        raise errors.Refused(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
+    check_size(size, bytes_max)  # by the announced size, before the message is buffered
+    end: int = PREFIX.size + size
+    return None if len(body) < end else end
+
+
+def framed(answer: Message) -> bytes:
+    """Encode an answer. Raises errors.Refused."""
+    data = answer.SerializeToString()
+    if len(data) > ANSWER_BYTES_MAX:
+        text = f"grpc: trying to send message larger than max ({len(data)} vs. {ANSWER_BYTES_MAX})"
+        raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
+    return PREFIX.pack(0, len(data)) + data
+
+
+async def compressed(message: bytes, port: Accepted) -> bytes:
+    """Compress a framed message in slices, so that other connections get their turns."""
+    if len(message) == PREFIX.size:
+        return message
+    compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP), []
+    for at in range(PREFIX.size, len(message), _SLICE_BYTES):
+        if parts:
+            await asyncio.sleep(0)
+            await port.turn(_SLICE_BYTES)
+        began_s = port.clock()
+        parts.append(compressor.compress(message[at : at + _SLICE_BYTES]))
+        port.charge(port.clock() - began_s)
+    data = b"".join((*parts, compressor.flush()))
+    return PREFIX.pack(1, len(data)) + data
+
+
+def plain_size(data: bytes, bytes_max: int) -> int:
+    """The size that gzip data announces in its last bytes (RFC 1952). Raises errors.Refused."""
+    size_bytes = int.from_bytes(data[-4:], "little")
+    if size_bytes > bytes_max:
+        text = f"grpc: received message after decompression larger than max {bytes_max}"
+        raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
+    return size_bytes
+
+
+async def decompressed(data: bytes, size_bytes: int, port: Accepted) -> bytes:
+    """Decompress at most the announced size, in the connection's turn. Raises errors.Refused."""
+    await port.turn(max(size_bytes, len(data)))
+    decompressor, began_s = zlib.decompressobj(_GZIP), port.clock()
+    try:
+        plain = decompressor.decompress(data, size_bytes + 1)
+        if decompressor.eof and not decompressor.unused_data:
+            return plain
+        problem = "it does not have the announced size"
+    except zlib.error as error:
+        problem = str(error)
+    finally:
+        port.charge(port.clock() - began_s)
+    raise errors.Refused(Code.INTERNAL, f"grpc: failed to decompress the message: {problem}")
+
+
+def _quoted(header: bytes) -> str:
+    return f'"{header[:40].decode("ascii", "replace")}"'

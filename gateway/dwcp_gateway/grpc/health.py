@@ -1,0 +1,40 @@
+"""gRPC's standard health service. As in etcd, it needs no login, and knows only the service ""."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+from google.protobuf.message import Message
+
+from dwcp import errors
+from dwcp.wire.codes import Code
+from dwcp_gateway.health import Health
+from dwcp_gateway.proto.health_pb2 import DESCRIPTOR, HealthCheckResponse
+from dwcp_gateway.services.methods import methods
+
+CHECK, WATCH = methods(DESCRIPTOR)
+
+
+async def check(health: Health, request: Any) -> Message:
+    """Health.Check."""
+    if request.service:
+        raise errors.Refused(Code.NOT_FOUND, "unknown service")
+    return _response(is_ready=await health.is_ready())
+
+
+async def watch(health: Health, requests: AsyncIterator[Any]) -> AsyncGenerator[Message, None]:
+    """Health.Watch: the status, and then each change."""
+    async for request in requests:
+        if request.service:
+            yield HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
+            await asyncio.Event().wait()  # the protocol keeps the call open
+        async with aclosing(health.changes()) as changes:
+            async for is_ready in changes:
+                yield _response(is_ready=is_ready)
+
+
+def _response(*, is_ready: bool) -> HealthCheckResponse:
+    return HealthCheckResponse(status="SERVING" if is_ready else "NOT_SERVING")

@@ -1,0 +1,118 @@
+"""Checks whether the gateway can serve, for all its health endpoints. Anybody may ask."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from dwcp import errors
+from dwcp_gateway.auth.account_store import UNKNOWN
+from dwcp_gateway.backend import Backend
+
+HEALTH_TIMEOUT_MS: Final = 3000
+CHECK_GAP_S: Final = 0.1
+WATCH_GAP_S: Final = 2.0
+"""The time between checks while somebody watches the health."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """Why a request failed, if it did, and the alarms. A serializable check sees no alarms."""
+
+    problem: str | None = None
+    alarms: tuple[str, ...] = ()
+
+
+class SharedCheck:
+    """Starts a check at most once in CHECK_GAP_S.
+
+    A caller gets the result of a check that began after it asked, so no answer is stale.
+    """
+
+    def __init__(self, check: Callable[[], Awaitable[Checked]]) -> None:
+        self._check = check
+        self._next: asyncio.Task[Checked] | None = None
+        self._due_s = 0.0
+
+    async def result(self) -> Checked:
+        """Wait for the next check."""
+        if self._next is None:
+            self._next = asyncio.create_task(self._run())
+        return await asyncio.shield(self._next)
+
+    async def _run(self) -> Checked:
+        await asyncio.sleep(self._due_s - time.monotonic())
+        self._next, self._due_s = None, time.monotonic() + CHECK_GAP_S
+        return await self._check()
+
+
+class Health:
+    """Shares checks among all callers. `check` takes the keyword `serializable`."""
+
+    def __init__(self, check: Callable[..., Awaitable[Checked]]) -> None:
+        self.ordered = SharedCheck(partial(check, serializable=False))
+        self.serializable = SharedCheck(partial(check, serializable=True))
+        self._watchers: set[asyncio.Event] = set()
+        self._polling: asyncio.Task[None] | None = None
+        self._polled: bool | None = None
+
+    async def is_ready(self) -> bool:
+        """True if the cluster executes requests. A full store counts: clients must free space."""
+        checked = await self.ordered.result()
+        return checked.problem is None and "CORRUPT" not in checked.alarms
+
+    async def changes(self) -> AsyncGenerator[bool, None]:
+        """Yield `is_ready`, and then each change. All watchers share one series of checks."""
+        changed, last = asyncio.Event(), None
+        self._watchers.add(changed)
+        self._polling = self._polling or asyncio.create_task(self._poll())
+        try:
+            while True:
+                changed.clear()
+                if self._polled is not None and self._polled != last:
+                    yield (last := self._polled)
+                await changed.wait()
+        finally:
+            self._watchers.remove(changed)
+            if not self._watchers:
+                self._polling.cancel()
+                self._polling = self._polled = None
+
+    async def _poll(self) -> None:
+        while True:
+            if (is_ready := await self.is_ready()) != self._polled:
+                self._polled = is_ready
+                for changed in self._watchers:
+                    changed.set()
+            await asyncio.sleep(WATCH_GAP_S)
+
+
+async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
+    """Try a request through the log, or a serializable read.
+
+    A linearizable read would not do: members that cannot write may still answer it. A refusal
+    counts as success, because the gateway's client may lack the permission.
+    """
+    try:
+        if (store := backend.accounts) is not None:
+            async with asyncio.timeout(HEALTH_TIMEOUT_MS / 1000):
+                await store.wait_until_known()
+            store.current()
+    except (errors.DWCPError, TimeoutError) as error:  # then no caller gets an answer
+        return Checked(str(error) or UNKNOWN)
+    try:
+        if not serializable:
+            answer = await backend.client.store_status(timeout_ms=HEALTH_TIMEOUT_MS)
+            return Checked(alarms=answer.status.alarms)
+        await backend.client.range(
+            b"health", count_only=True, serializable=True, timeout_ms=HEALTH_TIMEOUT_MS
+        )
+    except errors.Refused:
+        pass
+    except errors.DWCPError as error:
+        return Checked(str(error))
+    return Checked()

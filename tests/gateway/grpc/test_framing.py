@@ -1,0 +1,111 @@
+"""gzip and deadlines, also from clients that lie."""
+
+from __future__ import annotations
+
+import gzip
+
+import grpc
+import pytest
+
+from dwcp.wire.codes import Code
+from dwcp_gateway.grpc import http2
+from dwcp_gateway.grpc.framing import PREFIX
+from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.proto import lock_pb2
+from dwcp_gateway.proto import rpc_pb2 as pb
+from support.gateway.grpc_client import WatchStream
+from support.gateway.harness import Running
+from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
+from support.replica.wait import until
+
+GZIP = {"grpc-encoding": "gzip"}
+LOCK = "/v3lockpb.Lock/Lock"
+
+
+def zipped(data: bytes) -> bytes:
+    return message(gzip.compress(data))
+
+
+def message(data: bytes, flag: int = 1) -> bytes:
+    return PREFIX.pack(flag, len(data)) + data
+
+
+def call(client: RawClient, number: int, path: str, body: bytes, headers: dict[str, str]) -> None:
+    client.send(
+        frame(http2.HEADERS, http2.END_HEADERS, number, client.headers(path, **headers)),
+        frame(http2.DATA, http2.END_STREAM, number, body),
+    )
+
+
+async def test_requests_and_answers_can_be_compressed(gateway: Running) -> None:
+    value = b"0123456789" * 50_000
+    async with grpc.aio.insecure_channel(gateway.address, compression=grpc.Compression.Gzip) as to:
+        stream = WatchStream(to)
+        await stream.create(b"k", range_end=b"l" * 400)
+        await to.unary_unary(PUT)(pb.PutRequest(key=b"k", value=value).SerializeToString())
+        assert (await stream.next()).events[0].kv.value == value
+    async with raw_client(gateway) as client:
+        call(client, 1, RANGE, RANGE_MESSAGE, GZIP)
+        while (answer := await client.frame())[0] != http2.DATA:
+            pass
+    assert pb.RangeResponse.FromString(gzip.decompress(answer[3][5:])).kvs[0].value == value
+
+
+async def test_bad_messages_and_headers_fail_only_their_own_call(gateway: Running) -> None:
+    plain, bomb = RANGE_MESSAGE[PREFIX.size :], gzip.compress(bytes(10_000_000))
+    login = "/etcdserverpb.Auth/Authenticate"
+    cases = [
+        (RANGE, message(bomb), GZIP, Code.RESOURCE_EXHAUSTED),
+        (RANGE, message(bomb[:-4] + bytes(4)), GZIP, Code.INTERNAL),
+        (login, zipped(bytes(20_000)), GZIP, Code.RESOURCE_EXHAUSTED),
+        (RANGE, message(b""), GZIP, Code.INTERNAL),
+        (RANGE, message(b"not gzip" + bytes(4)), GZIP, Code.INTERNAL),
+        (RANGE, message(gzip.compress(plain) * 2), GZIP, Code.INTERNAL),
+        (RANGE, zipped(plain), {}, Code.INTERNAL),
+        (RANGE, message(plain, 2), GZIP, Code.INTERNAL),
+        (RANGE, RANGE_MESSAGE, {"grpc-encoding": "snappy"}, Code.UNIMPLEMENTED),
+        *(
+            (RANGE, RANGE_MESSAGE, {"grpc-timeout": bad}, Code.INTERNAL)
+            for bad in ("", "S", "5", "-5S", "5x", "123456789S")
+        ),
+        (RANGE, RANGE_MESSAGE, {"grpc-timeout": "99999999H"}, Code.OK),
+        (RANGE, zipped(plain), GZIP, Code.OK),
+    ]
+    async with raw_client(gateway) as client:
+        for at, (path, body, headers, code) in enumerate(cases):
+            call(client, 2 * at + 1, path, body, headers)
+            assert await client.status(2 * at + 1) == code, at
+
+
+async def test_decompressed_requests_count_against_their_connection(
+    monkeypatch: pytest.MonkeyPatch, gateway: Running
+) -> None:
+    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 150_000)
+    for node in gateway.loopback.nodes:
+        node.deaf = True
+    body = zipped(pb.PutRequest(key=b"k", value=bytes(100_000)).SerializeToString())
+    async with raw_client(gateway) as client:
+        for number in (1, 3):
+            call(client, number, PUT, body, GZIP)
+        assert await client.status(3) == Code.RESOURCE_EXHAUSTED
+
+
+async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it(
+    gateway: Running,
+) -> None:
+    deadline, driver = {"grpc-timeout": "50m"}, gateway.backend.driver
+    for node in gateway.loopback.nodes:
+        node.deaf = True
+    requests = {
+        PUT: pb.PutRequest(key=b"k"),
+        LOCK: lock_pb2.LockRequest(name=b"k", lease=1),
+        "/etcdserverpb.Watch/Watch": pb.WatchRequest(),
+    }
+    async with raw_client(gateway) as client:
+        for at, (path, request) in enumerate(requests.items()):
+            call(client, 2 * at + 1, path, message(request.SerializeToString(), 0), deadline)
+            assert await client.status(2 * at + 1) == Code.DEADLINE_EXCEEDED, path
+            if path == PUT:
+                await until(lambda: not driver._waiters, what="the put is withdrawn")
+        for node in gateway.loopback.nodes:
+            node.deaf = False
