@@ -19,6 +19,7 @@ from aiohttp import web
 from dwcp import _tracing, errors
 from dwcp._client.directory import ClientFiles
 from dwcp_gateway.auth.user_file import BadUsersError
+from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends, open_backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.health import probes_runner
@@ -54,6 +55,7 @@ class Options:
     users: Path | None = None
     workers: int = 1
     advertise_dialed: bool = False
+    progress_notify_ms: int = PROGRESS_NOTIFY_MS
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -136,7 +138,9 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
         # A worker must not outlive a parent that was killed.
         asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
     async with AsyncExitStack() as stack:
-        backends = await open_backends(stack, options.source, options.timeout_ms, options.users)
+        backends = await open_backends(
+            stack, options.source, options.timeout_ms, options.users, options.progress_notify_ms
+        )
         metrics = GatewayMetrics()
         rpc = rpc_server(backends, metrics)
         runner = json_server(backends, metrics, mount(backends)).runner()

@@ -44,7 +44,7 @@ async def test_a_kube_apiserver_runs_with_dwcp_as_its_only_store(
 
     async with process_cluster(tmp_path) as (processes, directory):
         async with (
-            gateway_process(directory) as gateway,
+            gateway_process(directory, "--watch-progress-notify-interval=5s") as gateway,
             serving(binary, tmp_path, gateway.url) as api,
         ):
             await use(api, processes, OBJECTS)

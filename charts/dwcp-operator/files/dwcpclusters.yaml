@@ -4300,6 +4300,12 @@ spec:
                           maxLength: 63
                           minLength: 1
                         x-kubernetes-list-type: set
+                  watchProgressNotifyInterval:
+                    description: 'How often an idle watch that asked for progress notifications gets one,
+                      at least 100ms. A change restarts the gateways. Absent: 600s, as in etcd.'
+                    type: string
+                    pattern: ^[0-9]{1,6}(ms|s)$
+                    maxLength: 8
                   tls:
                     description: The gateways' certificates. Without secretName, the operator creates
                       them, and renews them 30 days before they expire.
@@ -6370,6 +6376,11 @@ spec:
             - rule: duration(self.upgrade.settleTime) <= duration('600000ms')
               message: 'spec.upgrade.settleTime is out of range: use 0s to 600s'
               fieldPath: .upgrade.settleTime
+              reason: FieldValueInvalid
+            - rule: '!has(self.gateway) || !has(self.gateway.watchProgressNotifyInterval) || duration(self.gateway.watchProgressNotifyInterval)
+                >= duration(''100ms'')'
+              message: 'spec.gateway.watchProgressNotifyInterval is out of range: use 100ms or more'
+              fieldPath: .gateway.watchProgressNotifyInterval
               reason: FieldValueInvalid
             - rule: duration(self.replaceAfter) == duration('0s') || duration(self.replaceAfter) >= duration('30000ms')
               message: 'spec.replaceAfter is out of range: use 30s or more, or 0s for never'

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -25,7 +24,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
-from dwcp_cli.common.options import ANY_DIRECTORY, data_option
+from dwcp_cli.common.options import ANY_DIRECTORY, Duration, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
@@ -47,21 +46,6 @@ _COLUMNS: Final = {
     "ENDPOINT": "endpoint",
 }
 """The headings of the members' table, and the fields that they show."""
-
-
-class _Seconds(click.ParamType[float]):
-    """A duration such as 60s, 500ms, 2m or a bare number of seconds."""
-
-    name = "duration"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        """Parse the duration, in seconds."""
-        match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m)?", str(value))
-        if match is None or float(match[1]) <= 0:
-            self.fail(f"{value} is not a duration: write 60s, 500ms or 2m", param, ctx)
-        return float(match[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0}[match[2] or "s"]
 
 
 class _PortOrOff(click.ParamType[int | None]):
@@ -112,7 +96,7 @@ WATCH: Final = click.option(
 @click.option(
     "--timeout",
     "timeout_s",
-    type=_Seconds(),
+    type=Duration(),
     default="60s",
     show_default=True,
     help="How long to wait for the cluster to become available.",

@@ -1,5 +1,6 @@
 """Options that several commands have."""
 
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -65,3 +66,18 @@ TLS_CLIENT_AUTHORITY: Final = click.option(
     type=EXISTING_FILE,
     help="Require a client certificate signed by this certificate authority, PEM.",
 )
+
+
+class Duration(click.ParamType[float]):
+    """A duration such as 60s, 500ms, 2m or a bare number of seconds."""
+
+    name = "duration"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Parse the duration, in seconds."""
+        match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m)?", str(value))
+        if match is None or float(match[1]) <= 0:
+            self.fail(f"{value} is not a duration: write 60s, 500ms or 2m", param, ctx)
+        return float(match[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0}[match[2] or "s"]

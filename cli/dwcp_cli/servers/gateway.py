@@ -13,6 +13,7 @@ from dwcp_cli.common.options import (
     EXISTING_FILE,
     TLS_CLIENT_AUTHORITY,
     TLS_OPTIONS,
+    Duration,
     data_option,
     timeout_option,
 )
@@ -85,6 +86,15 @@ class Address(click.ParamType[tuple[str, int]]):
     help="Processes that share the port. Add one if the gateway uses a whole core.",
 )
 @click.option(
+    "--watch-progress-notify-interval",
+    "notify_s",
+    type=Duration(),
+    default="10m",
+    show_default=True,
+    help="How often an idle watch that asked for progress notifications gets one. As in etcd, "
+    "less than 100ms counts as 100ms.",
+)
+@click.option(
     "--actions",
     is_flag=True,
     help="Let administrators change and back up a local cluster in the web console.",
@@ -101,6 +111,7 @@ def gateway(
     probes: tuple[str, int] | None,
     users: Path | None,
     workers: int,
+    notify_s: float,
     actions: bool,
 ) -> None:
     """Serve etcd's v3 API, gRPC and JSON on one port.
@@ -113,7 +124,16 @@ def gateway(
 
     timeout_ms = int(timeout_s * 1000)
     options = Options(
-        data_dir, listen, advertise, timeout_ms, files, probes, users, workers, advertise_dialed
+        data_dir,
+        listen,
+        advertise,
+        timeout_ms,
+        files,
+        probes,
+        users,
+        workers,
+        advertise_dialed,
+        progress_notify_ms=max(round(notify_s * 1000), 100),
     )
     sys.exit(run(options, actions=actions))
 

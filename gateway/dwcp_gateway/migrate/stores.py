@@ -26,6 +26,8 @@ OWN_KEYS: Final = b"dwcp-migrate/"
 """Keys in which a migration keeps its state. They are never copied."""
 TIMEOUT_MS: Final = 7000
 PAGE_KEYS: Final = 1000
+PROGRESS_NOTIFY_MS: Final = 2000
+"""A compaction can add a revision without events. The follower learns of it only in this way."""
 PAGE_BYTES: Final = 4 * 1024 * 1024
 
 
@@ -165,7 +167,12 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
         if sides.target is not None:
             yield etcd, remote("DWCP", sides.target)
         else:
-            yield etcd, LocalStore(await open_backends(stack, sides.data_dir, TIMEOUT_MS, None))
+            yield (
+                etcd,
+                LocalStore(
+                    await open_backends(stack, sides.data_dir, TIMEOUT_MS, None, PROGRESS_NOTIFY_MS)
+                ),
+            )
 
 
 async def one(request: Message) -> AsyncGenerator[Message, None]:

@@ -2,12 +2,15 @@
 
 A watch delivers only events on which f+1 replicas agree. A progress request is answered with
 a revision once every watch of the stream has received all events up to it.
+
+The client shares its subscriptions among all streams, and reports progress whenever it learns of
+some. A caller gets only the notifications that its own stream has asked for.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
+import random
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -20,7 +23,7 @@ from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import StatusRequest, StatusResponse
 from dwcp_gateway.auth.tokens import NO_NAME
-from dwcp_gateway.backend import Backend
+from dwcp_gateway.backend import REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.batches import batches
 from dwcp_gateway.services.messages import event_messages
@@ -31,8 +34,11 @@ ITEM_BYTES: Final = 16 * 1024
 """Responses share an item of the queue until it has this size."""
 OBJECT_BYTES: Final = 512
 """The approximate memory of a response in addition to its content."""
-FRAGMENT_BYTES: Final = 1024 * 1024
-"""Larger responses are split into fragments if the client asked for that."""
+LARGE_BYTES: Final = 64 * 1024
+"""A watch queues nothing more until a response of this size is sent. This limits a queue's size."""
+FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
+"""As in etcd, responses of this size are split into fragments if the client asked for that."""
+_EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
 PROGRESS_WAIT_S: Final = 0.2
 PROGRESS_EACH_S: Final = 0.0002
@@ -74,6 +80,24 @@ def _reason(refused: errors.Refused) -> str:
     return str(refused) if name is None else f"rpc error: code = {name} desc = {refused}"
 
 
+def _fragments(whole: pb.WatchResponse) -> list[pb.WatchResponse]:
+    """Split a response so that each part is below FRAGMENT_BYTES, or has only one event."""
+    if whole.ByteSize() < FRAGMENT_BYTES:
+        return [whole]
+    parts: list[pb.WatchResponse] = []
+    room_bytes = 0
+    for event in whole.events:
+        size_bytes = event.ByteSize() + _EVENT_FRAMING_BYTES
+        if size_bytes >= room_bytes:
+            part = pb.WatchResponse(header=whole.header, watch_id=whole.watch_id, fragment=True)
+            parts.append(part)
+            room_bytes = FRAGMENT_BYTES - part.ByteSize()
+        parts[-1].events.append(event)
+        room_bytes -= size_bytes
+    parts[-1].fragment = False
+    return parts
+
+
 class _Entry:
     """One watch of a stream, and the revision up to which its events are queued."""
 
@@ -83,6 +107,9 @@ class _Entry:
         # the request is not kept, because it may contain megabytes of filters
         self.start_revision = request.start_revision
         self.wants_progress = request.progress_notify
+        self.is_idle = True
+        """It has had no events in this interval of `progress_notify`."""
+        self.is_progress_due = False
         self.wants_fragments = request.fragment
         self.revision = watch.revision
         self.updates = 0
@@ -108,6 +135,7 @@ class _Stream:
         self._sent_revision = 0
         self._advanced = asyncio.Event()
         self._progress: asyncio.Task[None] | None = None
+        self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
 
@@ -204,6 +232,8 @@ class _Stream:
         entry.task = self.start(self._deliver(entry))
         entry.task.add_done_callback(lambda _: quota.remove(self._caller, evict))
         watch.shortcut = partial(self._deliver_now, entry)
+        if entry.wants_progress and self._notifying is None:
+            self._notifying = self.start(self._notify_idle_watches())
         return None
 
     def _evict(self, entry: _Entry) -> None:
@@ -263,9 +293,12 @@ class _Stream:
         """Queue a watch's events until it ends."""
         try:
             async for update in entry.watch:
-                if self._is_wanted(entry, update):
-                    await self._put(self._lazy_responses(entry, update))
+                is_wanted, sent = self._is_wanted(entry, update), asyncio.Event()
+                if is_wanted:
+                    await self._put(self._lazy_responses(entry, update, sent))
                 self._advance(entry, update)
+                if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
+                    await sent.wait()
         except errors.Refused as refused:
             await self._put(self._ended(entry.number, refused))
         finally:
@@ -299,17 +332,23 @@ class _Stream:
             if update.revision < entry.start_revision:
                 return False
             self._backend.newest = update.revision
-        if not (update.events or entry.wants_progress):
+        if update.events:
+            entry.is_idle = False
+        elif not entry.is_progress_due:
             return False
+        entry.is_progress_due = False
         self._sent_revision = max(self._sent_revision, update.revision)
         return True
 
-    def _lazy_responses(self, entry: _Entry, update: WatchResponse) -> Iterator[pb.WatchResponse]:
+    def _lazy_responses(
+        self, entry: _Entry, update: WatchResponse, sent: asyncio.Event
+    ) -> Iterator[pb.WatchResponse]:
         """A response or its fragments, as one item of the queue: clients expect nothing between.
 
         They are built only when they are sent. All watches share the update, but not the responses.
         """
         yield from self._responses_of(entry, update)
+        sent.set()
 
     def _advance(self, entry: _Entry, update: WatchResponse) -> None:
         entry.revision = update.revision
@@ -325,17 +364,7 @@ class _Stream:
         whole = pb.WatchResponse()
         whole.CopyFrom(backend.last_watch_response[1])
         whole.watch_id = entry.number
-        if not entry.wants_fragments or whole.ByteSize() <= FRAGMENT_BYTES:
-            return [whole]
-        header, events = whole.header, list(whole.events)
-        each = math.ceil(len(events) / math.ceil(whole.ByteSize() / FRAGMENT_BYTES))
-        parts = [events[at : at + each] for at in range(0, len(events), each)]
-        return [
-            pb.WatchResponse(
-                header=header, watch_id=entry.number, events=part, fragment=part is not parts[-1]
-            )
-            for part in parts
-        ]
+        return _fragments(whole) if entry.wants_fragments else [whole]
 
     def _ended(self, number: int, refused: errors.Refused) -> pb.WatchResponse:
         """The cancel response. As in etcd, it has no revision or reason after a compaction."""
@@ -349,6 +378,18 @@ class _Stream:
         )
 
     # --- progress ----------------------------------------------------------------------------
+
+    async def _notify_idle_watches(self) -> None:
+        """Send the revision to each watch with `progress_notify` that had no events for a while."""
+        # As in etcd, streams that were opened together get different intervals.
+        interval_s = self._backend.progress_notify_ms / 1000 * random.uniform(1, 1.1)  # noqa: S311
+        while True:
+            await asyncio.sleep(interval_s)
+            for entry in self._watches.values():
+                if entry.wants_progress and entry.is_idle:
+                    entry.is_progress_due = True
+                    entry.watch.request_progress()
+                entry.is_idle = True
 
     async def _report_progress(self) -> None:
         """Report the revision that all watches have reached, never one below a sent event."""

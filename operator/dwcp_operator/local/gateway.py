@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from typing import Final
@@ -41,17 +41,17 @@ class LocalGateway:
         self._answers = False
         self._requested_ns = 0
 
-    def ensure_running(self, variables: Mapping[str, str]) -> None:
+    def ensure_running(self, variables: Mapping[str, str], options: Sequence[str]) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
-        A gateway that runs with other environment `variables` is restarted.
+        A gateway that runs with other environment `variables` or `options` is restarted.
         """
         self._follow_request()
         if self._port is None or not self._layout.genesis.exists():
             return
-        revision = " ".join([str(self._port), *variables.values()])
+        revision = " ".join([str(self._port), *variables.values(), *options])
         if self._process is None:
-            self._start(self._port, variables, revision)
+            self._start(self._port, variables, options, revision)
         elif not self._process.running():
             self._note_stop(self._process.exit_code)
         elif self._process.revision != revision:
@@ -83,7 +83,9 @@ class LocalGateway:
             terminate(self._process.process)
         self._layout.gateway_file.unlink(missing_ok=True)
 
-    def _start(self, port: int, variables: Mapping[str, str], revision: str) -> None:
+    def _start(
+        self, port: int, variables: Mapping[str, str], options: Sequence[str], revision: str
+    ) -> None:
         left = find_gateway(self._layout)
         if left is not None:
             self._process = MemberProcess(left, None)
@@ -97,6 +99,7 @@ class LocalGateway:
         command = [
             *(sys.executable, "-P", "-m", "dwcp_operator.local.gateway_process"),
             *("--data", str(self._layout.root), "--listen", f"{ports.LOOPBACK}:{port}"),
+            *options,
         ]
         log = self._layout.log(NAME)
         self._process = MemberProcess.start(command, log, revision=revision, variables=variables)

@@ -27,6 +27,7 @@ from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, Certificate, Main
 from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewaySite
 from dwcp_gateway import process
+from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
 from dwcp_operator.cluster.offers import offers_by_status
 from dwcp_runtime.addresses import split_address
@@ -133,8 +134,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local.gateway_process")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--listen", metavar="HOST:PORT", required=True)
+    parser.add_argument("--progress-notify-ms", type=int, default=PROGRESS_NOTIFY_MS)
     arguments = parser.parse_args()
-    return run(process.Options(arguments.data, split_address(arguments.listen)), actions=True)
+    listen, notify_ms = split_address(arguments.listen), arguments.progress_notify_ms
+    return run(process.Options(arguments.data, listen, progress_notify_ms=notify_ms), actions=True)
 
 
 if __name__ == "__main__":

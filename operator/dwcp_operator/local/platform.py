@@ -54,6 +54,7 @@ from dwcp_operator.resource.pods import (
     Upgrade,
     tracing_variables,
 )
+from dwcp_operator.resource.rules import duration_ms
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -102,7 +103,8 @@ class LocalPlatform:
         self._is_file_current = False
         self._reported = ""
         self.gateway_variables: dict[str, str] = {}
-        """The environment that the manifest asks for."""
+        self.gateway_options: list[str] = []
+        """The environment and the options that the manifest asks for."""
 
     # --- the resource ----------------------------------------------------------------------------
 
@@ -137,6 +139,8 @@ class LocalPlatform:
         spec = manifest.spec.model_copy(update={**UNUSED, "storage": storage})
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_variables = tracing_variables(spec.tracing, f"{self._file.name}-gateway")
+        interval = None if spec.gateway is None else spec.gateway.watch_progress_notify_interval
+        self.gateway_options = [f"--progress-notify-ms={duration_ms(interval)}"] if interval else []
         self._stored_genesis = self._genesis()
         return True
 

@@ -7,7 +7,18 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp_operator.resource.fields import EMPTY, Label, Model, SecretName, Time, Unique, refuse
+from dwcp_operator.resource import rules
+from dwcp_operator.resource.fields import (
+    DURATION,
+    EMPTY,
+    Label,
+    Model,
+    SecretName,
+    Time,
+    Unique,
+    checked,
+    refuse,
+)
 from dwcp_operator.resource.gateway_service import GatewayService
 from dwcp_operator.resource.pods import Resources
 from dwcp_operator.resource.template import PodOverrides
@@ -85,7 +96,10 @@ class GatewayUsers(Model):
 
 
 class Gateway(Model):
-    """Gateways that speak etcd's API, as a Deployment with a Service. Unused locally."""
+    """Gateways that speak etcd's API, as a Deployment with a Service.
+
+    A local cluster has one gateway, and uses only watchProgressNotifyInterval.
+    """
 
     replicas: Annotated[
         int, Field(ge=1, le=GATEWAY_REPLICAS_MAX, json_schema_extra={"format": "int32"})
@@ -101,6 +115,11 @@ class Gateway(Model):
     users: GatewayUsers | None = None
     """Users with passwords or certificates of their own. Absent: all users act as the gateways'
     client."""
+    watch_progress_notify_interval: (
+        Annotated[str, DURATION, checked(rules.progress_notify_problem)] | None
+    ) = None
+    """How often an idle watch that asked for progress notifications gets one, at least 100ms. A
+    change restarts the gateways. Absent: 600s, as in etcd."""
     tls: Tls = Field(default_factory=Tls, json_schema_extra=EMPTY)
     """The gateways' certificates. Without secretName, the operator creates them, and renews them 30
     days before they expire."""

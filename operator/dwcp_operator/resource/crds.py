@@ -303,6 +303,13 @@ def _duration_rules() -> Iterator[Schema]:
         least = f"duration(self{field}) >= duration('{least_ms}ms') && " if least_ms else ""
         rule = f"{least}duration(self{field}) <= duration('{most_ms}ms')"
         yield _rule(rule, f"spec{field} is out of range: use {use}", field)
+    field = ".gateway.watchProgressNotifyInterval"
+    yield _rule(
+        f"!has(self.gateway) || !has(self{field}) || "
+        f"duration(self{field}) >= duration('{rules.PROGRESS_NOTIFY_MS_MIN}ms')",
+        f"spec{field} is out of range: use 100ms or more",
+        field,
+    )
     yield _rule(
         "duration(self.replaceAfter) == duration('0s') || "
         f"duration(self.replaceAfter) >= duration('{rules.REPLACE_AFTER_MS_MIN}ms')",

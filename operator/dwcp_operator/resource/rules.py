@@ -24,6 +24,7 @@ BACKUP_PERIOD_MS_MIN: Final = 60_000
 REPLACE_AFTER_MS_MIN: Final = 30_000
 STEP_DEADLINE_MS_MIN: Final = 10_000
 STEP_DEADLINE_MS_MAX: Final = 3_600_000
+PROGRESS_NOTIFY_MS_MIN: Final = 100
 CHECKPOINT_INTERVAL_MIN: Final = 10
 CHECKPOINT_INTERVAL_MAX: Final = 1000
 
@@ -154,6 +155,14 @@ def settle_time_problem(text: str) -> str | None:
     if duration_ms is None:
         return "is not a duration: write seconds, such as 10s"
     return None if duration_ms <= SETTLE_TIME_MS_MAX else "is out of range: use 0s to 600s"
+
+
+def progress_notify_problem(text: str) -> str | None:
+    """Why this interval of progress notifications is invalid, or None."""
+    duration_ms = parse_duration_ms(text)
+    if duration_ms is None:
+        return "is not a duration: write seconds or milliseconds, such as 5s or 500ms"
+    return None if duration_ms >= PROGRESS_NOTIFY_MS_MIN else "is out of range: use 100ms or more"
 
 
 def replace_after_problem(text: str) -> str | None:

@@ -13,6 +13,7 @@ import aiohttp
 import grpc
 import pytest
 
+from dwcp._watches import subscription
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
@@ -114,7 +115,7 @@ async def test_a_large_revision_comes_in_fragments(
         await stream.create(b"k", range_end=b"l", fragment=True)
     channel = grpc.aio.insecure_channel(gateway.address)
     txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
-    puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * 300) for n in range(20)]
+    puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * (900 if n < 6 else 9)) for n in range(20)]
     await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
     await channel.close()
     seen: list[bytes] = []
@@ -122,11 +123,63 @@ async def test_a_large_revision_comes_in_fragments(
     more = True
     while more:
         part = await stream.next()
-        assert part.ByteSize() < 2500
+        assert part.ByteSize() < 2000
         seen += [event.kv.key for event in part.events]
         more, parts = part.fragment, parts + 1
     assert seen == [b"k%02d" % n for n in range(20)]
     assert parts >= 3
+
+
+async def test_progress_goes_only_to_the_stream_that_asked(
+    channel: grpc.aio.Channel, gateway: Running
+) -> None:
+    """Like TestWatchStreamSeparation in Kubernetes."""
+    asking, other = WatchStream(channel), WatchStream(channel)
+    for stream in (other, asking):
+        await stream.create(b"k", progress_notify=True)
+    await asking.ask(progress_request=pb.WatchProgressRequest())
+    assert (await asking.next()).watch_id == watches.EVERY_WATCH
+    await gateway.client.put("k", "v")
+    for stream in (other, asking):
+        assert (await stream.next()).events, "nothing came before the event"
+
+
+async def test_idle_watches_outlive_a_compaction_and_get_progress_if_they_asked(
+    stream: WatchStream, gateway: Running
+) -> None:
+    gateway.backend.progress_notify_ms = 100
+    silent = await stream.create(b"k")
+    notified = await stream.create(b"k", progress_notify=True)
+    await gateway.client.put("elsewhere", "1")
+    revision = (await gateway.client.put("elsewhere", "2")).revision
+    await gateway.client.compact(revision)
+    reached = 0
+    while reached < revision:
+        progress = await stream.next()
+        assert progress == pb.WatchResponse(header=progress.header, watch_id=notified.watch_id)
+        reached = progress.header.revision
+    await gateway.client.put("k", "v")
+    while (response := await stream.next()).watch_id != silent.watch_id:
+        assert not response.canceled
+    assert response.events
+
+
+async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscription, "BYTES_WAITING_MAX", 2 * watches.LARGE_BYTES)
+    async with running() as gateway, asyncio.timeout(WAIT_S):
+        stream = watches._Stream(gateway.backend)
+        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        await stream.next()
+        (entry,) = stream._watches.values()
+        value = bytes(watches.LARGE_BYTES)
+        written = [(await gateway.client.put("k", value)).revision for _ in range(5)]
+        await until(lambda: entry.watch._is_paused, what="the watch pauses")
+        assert stream._responses.qsize() <= 1
+        seen: list[int] = []
+        while len(seen) < len(written):
+            seen += [response.header.revision for response in await stream.next()]
+        await stream.close()
+        assert seen == written
 
 
 async def log_index(gateway: Running) -> int:

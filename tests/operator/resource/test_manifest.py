@@ -97,6 +97,8 @@ SPEC_PROBLEMS = {
     "upgrade: {window: {start: '02:00', days: [Sun, Sun]}}": "spec.upgrade.window.days names "
     "something twice: name each once",
     "upgrade: {stepDeadline: 9s}": "spec.upgrade.stepDeadline=9s is out of range: use 10s to 3600s",
+    "gateway: {watchProgressNotifyInterval: 99ms}": "spec.gateway.watchProgressNotifyInterval=99ms "
+    "is out of range: use 100ms or more",
     "upgrade: {settleTime: 601s}": "spec.upgrade.settleTime=601s is out of range: use 0s to 600s",
     "upgrade: {rollback: yes please}": 'spec.upgrade.rollback="yes please" is not true or false: '
     "write one of them without quotes",

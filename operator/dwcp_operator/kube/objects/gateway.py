@@ -208,6 +208,8 @@ def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
         *("--tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
         *("--tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]
+    if wanted.watch_progress_notify_interval is not None:
+        arguments += ["--watch-progress-notify-interval", wanted.watch_progress_notify_interval]
     if not wanted.anonymous:
         arguments += ["--tls-client-authority", f"{_TLS_DIRECTORY}/{AUTHORITY}"]
     if wanted.users is not None:

@@ -123,3 +123,8 @@ def test_the_service_has_only_the_fields_that_its_type_allows() -> None:
     assert outside["spec"]["externalTrafficPolicy"] == "Local"
     assert outside["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
     assert service_of("ClusterIP")["spec"] == build.service(subject(), Gateway())["spec"]
+
+
+def test_a_gateway_gets_the_interval_of_progress_notifications() -> None:
+    line = str(container(deployment_of(gateway={"watchProgressNotifyInterval": "5s"})))
+    assert "'--watch-progress-notify-interval', '5s'" in line
