@@ -106,9 +106,11 @@ def test_the_allowed_differences_are_those_on_the_page() -> None:
     assert not [quote for quote in differences.QUOTES if quote not in text]
     calls = re.findall(r"^\| \*\*.* \| (?:works|refused) \| (.+) \|$", PAGE, re.MULTILINE)
     unknown = [one for one in calls if not any(quote in one for quote in differences.QUOTES)]
-    users, defragment = unknown  # the latter differs only in when it answers
-    assert users == "[below](#users-and-roles)"
-    assert defragment.endswith("It returns when a quorum is done")
+    *users, defragment, move, health = unknown
+    assert set(users) == {"[below](#users-and-roles)"}
+    assert defragment.endswith("It returns when a quorum is done")  # only its time differs
+    assert move.startswith("on any gateway, at most once")  # the fuzzer names no real member
+    assert health.startswith("`NOT_SERVING` while")  # the fuzzer sends only etcd's own services
 
 
 @pytest.mark.programs
