@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page
+from playwright.sync_api import Page, expect
 
 from dwcp import Client, PutRequest
 from support.console.cluster import Cluster
@@ -24,14 +24,14 @@ WITHOUT_LINK = ("#/data?flat=1", "#/data?prefix=flat/04", "#/data?key=")
 PREVIEW = """async (button) => {
     const began = performance.now();
     button.click();
-    return (await whenShown("dialog[open] .steps")).ms - began;
+    return (await whenShown("dialog[open] #steps")).ms - began;
 }"""
 
 
 async def fill(directory: Path) -> None:
     """Half of the keys are in one folder, and half in 2,000 folders."""
     async with Client.from_directory(directory) as client:
-        grants = await asyncio.gather(*(client.lease_grant(3600) for _ in range(300)))
+        grants = await asyncio.gather(*(client.lease_grant(3600 + n) for n in range(300)))
         puts = [PutRequest(b"changed-often", b"%d" % n) for n in range(1000)]
         puts += [PutRequest(b"flat/%05d" % n, b"v" * 100, grants[0].id) for n in range(50_000)]
         puts += [PutRequest(b"tree/%04d/%d" % divmod(n, 25), b"v" * 100) for n in range(50_000)]
@@ -59,6 +59,7 @@ def test_every_page_is_shown_within_half_a_second(
         for button in page.get_by_role("button", name="Preview").all():
             times_s[str(button.get_attribute("aria-label"))] = button.evaluate(PREVIEW) / 1000
             page.keyboard.press("Escape")
+            expect(page.locator("dialog")).to_have_count(0)
     for name, time_s in times_s.items():
         tell(f"console: {time_s:.2f} s for {name}")
     figures = "\n".join(f"{time_s:.2f} s  {name}" for name, time_s in times_s.items())

@@ -19,7 +19,11 @@ window.fetch = (url, init) => {
 };
 window.whenShown = async (selector) => {
     const busy = () => waiting > 0 || document.querySelector("[aria-busy=true]");
-    while (busy() || !document.querySelector(selector)) await new Promise(requestAnimationFrame);
+    const limit = performance.now() + 60000;
+    while (busy() || !document.querySelector(selector)) {
+        if (performance.now() > limit) throw new Error(`not shown: ${document.body.innerText}`);
+        await new Promise(requestAnimationFrame);
+    }
     const requests = [...asked];
     await new Promise((painted) => requestAnimationFrame(() => setTimeout(painted)));
     return { ms: performance.now(), requests };
