@@ -189,9 +189,13 @@ class Subscriptions:
         self._on_lie = on_lie
         self._watches: dict[Subscription, None] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._failure: errors.DWCPError | None = None
 
     def add(self, watch: Subscription, *, resumes: bool) -> None:
         """Begin a watch. `resumes` as in Pull."""
+        if self._failure is not None:
+            watch.fail(self._failure)
+            return
         self._watches[watch] = None
         self.streams.add(watch, resumes=resumes)
         self._carry_out()
@@ -241,7 +245,8 @@ class Subscriptions:
         self._carry_out()
 
     def fail(self, failure: errors.DWCPError) -> None:
-        """End all watches."""
+        """End all watches, also those that begin later."""
+        self._failure = failure
         for watch in list(self._watches):
             watch.fail(failure)
             self.remove(watch)
