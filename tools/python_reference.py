@@ -31,6 +31,8 @@ TOPICS: Final = {
         "lease Lease lease_grant lease_keep_alive lease_revoke lease_time_to_live leases "
         "LeaseResult LeaseTimeToLiveResult LeasesResult"
     ),
+    "Locks and elections": "lock Lock election Election",
+    "Updates and mirrors": "update mirror Mirror Snapshot",
     "Documents": (
         "doc Doc crdt.Transaction Change crdt.Conflict crdt.Candidate list_documents DocumentList "
         "document_settings set_document_settings DocumentSettings StrategyRule"
@@ -89,7 +91,8 @@ _WIDTH: Final = 88
 
 def members_of(cls: type) -> dict[str, Any]:
     """The public methods and properties of a class, in the order of their definition."""
-    names = (name for base in cls.__mro__ for name in vars(base))
+    bases = (base for base in cls.__mro__ if base.__module__ != "collections.abc")
+    names = (name for base in bases for name in vars(base))
     return {name: getattr(cls, name) for name in names if not name.startswith("_")}
 
 

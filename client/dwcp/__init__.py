@@ -22,17 +22,23 @@ if TYPE_CHECKING:
         ClientClosed,
         ClientFailed,
         Compacted,
+        Conflict,
         DWCPError,
         Indeterminate,
+        LockLost,
+        NotAcquired,
         NotEnoughReplies,
         NotExecuted,
         Refused,
+        Stale,
         TimedOut,
         TooLarge,
     )
     from dwcp.identity import Ed25519Signer, KeyFileError
     from dwcp.keys import prefix_end
     from dwcp.lease import Lease
+    from dwcp.recipes.lock import Election, Lock
+    from dwcp.recipes.mirror import Mirror, Snapshot
     from dwcp.results import (
         DeleteResult,
         DocumentList,
@@ -80,6 +86,7 @@ __all__ = [
     "Compacted",
     "Compare",
     "Condition",
+    "Conflict",
     "DWCPError",
     "Delete",
     "DeleteRangeRequest",
@@ -89,6 +96,7 @@ __all__ = [
     "DocumentList",
     "DocumentSettings",
     "Ed25519Signer",
+    "Election",
     "EpochRecord",
     "ExecuteResult",
     "Failure",
@@ -104,6 +112,10 @@ __all__ = [
     "LeaseTimeToLiveResult",
     "LeasesResult",
     "Limits",
+    "Lock",
+    "LockLost",
+    "Mirror",
+    "NotAcquired",
     "NotEnoughReplies",
     "NotExecuted",
     "Op",
@@ -115,6 +127,8 @@ __all__ = [
     "Refused",
     "Scan",
     "SignedGenesis",
+    "Snapshot",
+    "Stale",
     "StatusResult",
     "StrategyRule",
     "SyncClient",
@@ -142,6 +156,8 @@ _HOMES = (
     "dwcp.txn",
     "dwcp._session.operation_queue",
     "dwcp.client",
+    "dwcp.recipes.lock",
+    "dwcp.recipes.mirror",
     "dwcp.watch",
     "dwcp.wire.watch",
     "dwcp.wire.documents.strategies",

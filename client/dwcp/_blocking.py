@@ -83,7 +83,7 @@ class LoopThread:
         client. The function gets them as `async def`.
         """
         self._check_is_free()
-        jobs = _Jobs()
+        jobs, running = _Jobs(), threading.Lock()
 
         async def in_caller(callback: Callable[..., Any], *values: Any) -> Any:
             outcome, done = Future[Any](), Future[None]()
@@ -97,7 +97,9 @@ class LoopThread:
             return partial(in_caller, value) if callable(value) else value
 
         async def awaited() -> _T:
-            return await function(*map(passed, args), **{k: passed(v) for k, v in kwargs.items()})
+            with running:
+                named = {name: passed(value) for name, value in kwargs.items()}
+                return await function(*map(passed, args), **named)
 
         with self._lock:
             if self._loop is None:
@@ -110,7 +112,9 @@ class LoopThread:
         except CancelledError:
             raise errors.ClientClosed("the client was closed during this call") from None
         finally:
-            future.cancel()
+            # Let it clean up, before the caller closes the client: a waiter has to leave its queue.
+            if future.cancel() and running.acquire(timeout=JOIN_S_MAX):
+                running.release()
 
     def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
         """Call a function on the loop. Without a running loop, nothing competes with the caller."""

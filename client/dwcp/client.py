@@ -14,8 +14,12 @@ from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory,
 from dwcp._client.driver import Driver
 from dwcp._session.operation_queue import Limits
 from dwcp.identity import Ed25519Signer
-from dwcp.keys import key_range
+from dwcp.keys import as_bytes, key_range
+from dwcp.recipes.lock import TTL_S, Election, Lock
+from dwcp.recipes.mirror import MAX_AGE_MS, Mirror
+from dwcp.recipes.update import ATTEMPTS, Changes, Modify, update
 from dwcp.results import DocumentList
+from dwcp.txn import Condition
 from dwcp.watch import Watch
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
@@ -235,6 +239,124 @@ class Client(AdminCalls):
             progress=progress,
         )
         return Watch(subscription)
+
+    def lock(self, name: str | bytes, *, ttl_s: int = TTL_S, timeout_ms: int | None = None) -> Lock:
+        """Hold a lock while a block runs. `dwcp lock` and `etcdctl lock` use the same locks.
+
+        Args:
+            name: The lock's name. The lock uses all keys that start with `name/`, so store nothing
+                else there, not even other locks.
+            ttl_s: How long the lock outlasts a holder that has crashed, in seconds. At least 2.
+            timeout_ms: How long to wait for the lock, in milliseconds. None means no limit. With 0,
+                it asks the cluster once, and does not wait for another holder.
+
+        Returns:
+            A `Lock`, to be used in `async with`. If the wait fails or is cancelled, the caller
+            leaves the queue.
+
+        Raises:
+            NotAcquired: When the block begins, if `timeout_ms` has passed.
+            Refused: When the block begins, if this client may not read and write the lock's keys,
+                or one of them has no lease.
+            DWCPError: When the block begins, any error of `lease_grant`.
+
+        Example:
+            >>> async with client.lock("locks/report") as lock:
+            ...     written = await client.txn([lock.guard], [dwcp.Put("report", "done")])
+            >>> written.succeeded
+            True
+        """
+        return Lock(self, as_bytes(name), b"", ttl_s, timeout_ms)
+
+    def election(
+        self,
+        name: str | bytes,
+        value: str | bytes = b"",
+        *,
+        ttl_s: int = TTL_S,
+        timeout_ms: int | None = None,
+    ) -> Election:
+        """Be the leader while a block runs, or find the leader. `etcdctl elect` can take part.
+
+        Args:
+            name: The election's name. It uses all keys that start with `name/`.
+            value: What others see while this candidate is the leader, such as its address.
+            ttl_s: How long a leader that has crashed stays the leader, in seconds. At least 2.
+            timeout_ms: How long to wait until this candidate is elected, as in `lock`.
+
+        Returns:
+            An `Election`. Use it in `async with` to be a candidate.
+
+        Raises:
+            DWCPError: When the block begins, any error of `lock`.
+
+        Example:
+            >>> async with client.election("elections/scheduler", "10.0.0.7") as election:
+            ...     print((await election.leader()).value)
+            b'10.0.0.7'
+        """
+        return Election(self, as_bytes(name), as_bytes(value), ttl_s, timeout_ms)
+
+    async def update(
+        self,
+        keys: str | bytes | Collection[str | bytes],
+        modify: Modify,
+        *,
+        guard: Condition | None = None,
+        attempts: int = ATTEMPTS,
+        timeout_ms: int | None = None,
+    ) -> Changes:
+        """Read keys, compute new values and write them, all atomically. It retries on conflicts.
+
+        Args:
+            keys: The key or keys to read, up to 127. They keep their leases.
+            modify: A function that gets a dict of the values of those `keys` that exist, and
+                returns a dict of the values to write. None deletes a key. It may run several times,
+                so it should have no other effects. If it raises an error, nothing is written.
+            guard: The `guard` of a lock or an election, without which nothing is written.
+            attempts: How often to try. The random pause between attempts grows up to 1 s.
+            timeout_ms: How long to wait for each request, in milliseconds. None uses the client's
+                `deadline_ms`.
+
+        Returns:
+            The dict that was written.
+
+        Raises:
+            Conflict: If other callers changed one of `keys` during every attempt.
+            LockLost: If `guard` does not hold.
+            Indeterminate: If a write got no answer. It is not retried, so it takes effect at most
+                once.
+            DWCPError: Any other error of `txn`.
+
+        Example:
+            >>> def count(old):
+            ...     return {"visits": str(int(old.get("visits", 0)) + 1)}
+            >>> await client.update("visits", count)
+            {'visits': '1'}
+        """
+        return await update(self, keys, modify, guard, attempts, timeout_ms)
+
+    def mirror(self, prefix: str | bytes, *, max_age_ms: int = MAX_AGE_MS) -> Mirror:
+        """Keep a current copy of the keys with a prefix in memory while a block runs.
+
+        Args:
+            prefix: The start of the keys. "" means all keys.
+            max_age_ms: How outdated the copy may be before reading it raises `Stale`, in
+                milliseconds. The mirror sends three small reads in this time.
+
+        Returns:
+            A `Mirror`, to be used in `async with`. The block begins when the copy is complete.
+
+        Raises:
+            DWCPError: When the block begins, any error of `range`.
+
+        Example:
+            >>> await client.put("config/colour", "blue")
+            >>> async with client.mirror("config/") as config:
+            ...     print(config.get("config/colour"))
+            b'blue'
+        """
+        return Mirror(self, as_bytes(prefix), max_age_ms)
 
     def doc(self, name: str) -> Doc:
         """Open a shared document. It syncs in the background until the client is closed.

@@ -6,10 +6,14 @@ DWCPError
 │   │   ├── Compacted      the revision that a watch or a scan needs was compacted
 │   │   └── TooLarge       the operation is larger than the cluster accepts
 │   ├── Busy               this client's own queue is full
+│   ├── NotAcquired        a lock or an election was not won in time
+│   ├── LockLost           the lock or the leadership that guards a write was lost
+│   ├── Conflict           other callers changed the keys during every attempt of `update`
 │   └── TimedOut           the deadline passed before the operation left this client
 ├── Indeterminate          it may have been executed, or may be later
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
+├── Stale                  a mirror could not confirm for too long that it is current
 ├── BadCluster             the genesis or the client key is not valid
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
@@ -73,6 +77,18 @@ class TimedOut(NotExecuted):
     """The deadline passed while the operation was still waiting in this client."""
 
 
+class NotAcquired(NotExecuted):
+    """A lock or an election was not won within its time limit."""
+
+
+class LockLost(NotExecuted):
+    """The lock or the leadership that guards a write was lost. Acquire it again to retry."""
+
+
+class Conflict(NotExecuted):
+    """Other callers changed the keys during every attempt of `update`."""
+
+
 class Indeterminate(DWCPError):
     """The operation may or may not have been executed. Read before you retry it."""
 
@@ -86,6 +102,10 @@ class BrokenAnswer(DWCPError):
 
     Either more than f replicas are faulty, or they speak a newer protocol than this client.
     """
+
+
+class Stale(DWCPError):
+    """A mirror may lack changes that are older than its `max_age_ms`. It recovers by itself."""
 
 
 class BadCluster(DWCPError):

@@ -26,8 +26,11 @@ from dwcp.client import Client
 from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
 from dwcp.lease import Lease
+from dwcp.recipes.lock import Election, Lock
+from dwcp.recipes.mirror import Mirror, Snapshot
 from dwcp.results import WatchResponse
 from dwcp.scan import Scan
+from dwcp.txn import Condition
 from dwcp.watch import Watch
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.records import EpochRecord
@@ -79,6 +82,34 @@ class SyncLease(ContextTwin, of=Lease):
     id: int
     ttl_s: int
     lost: SyncEvent
+
+
+class SyncLock(ContextTwin, of=Lock):
+    """A `Lock`, for `with`."""
+
+    token: int
+    key: bytes
+    lost: SyncEvent
+    guard: Condition
+
+
+class SyncElection(SyncLock, of=Election):
+    """An `Election`, for `with`."""
+
+    proclaim = blocking(Election.proclaim)
+    leader = blocking(Election.leader)
+    observe = returning(IteratorTwin[KeyValue | None], Election.observe)
+
+
+class SyncMirror(ContextTwin, of=Mirror):
+    """A `Mirror`, for `with`."""
+
+    age_ms: int
+    get = plain(Mirror.get)
+    snapshot = plain(Mirror.snapshot)
+    snapshots = returning(IteratorTwin[Snapshot], Mirror.snapshots)
+    wait_for_change = blocking(Mirror.wait_for_change)
+    catch_up = blocking(Mirror.catch_up)
 
 
 class SyncDoc(Twin, of=Doc):
@@ -212,6 +243,10 @@ class SyncClient(Twin, of=Client):
     lease_keep_alive = blocking(Client.lease_keep_alive)
     lease_time_to_live = blocking(Client.lease_time_to_live)
     leases = blocking(Client.leases)
+    lock = returning(SyncLock, Client.lock)
+    election = returning(SyncElection, Client.election)
+    update = blocking(Client.update)
+    mirror = returning(SyncMirror, Client.mirror)
     doc = returning(SyncDoc, Client.doc)
     list_documents = blocking(Client.list_documents)
     document_settings = blocking(Client.document_settings)

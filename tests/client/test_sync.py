@@ -103,6 +103,18 @@ def test_scans_watches_and_leases_block(client: SyncClient) -> None:
         next(client.watch("k"))
 
 
+def test_locks_elections_updates_and_mirrors_block(client: SyncClient) -> None:
+    with client.mirror("k/") as mirror, client.election("post", "ann") as election:
+        snapshots, leaders = mirror.snapshots(), election.observe()
+        assert (dict(next(snapshots)), next(leaders).value) == ({}, b"ann")
+        client.update("k/a", lambda _: {"k/a": election.leader().value}, guard=election.guard)
+        assert next(snapshots)["k/a"] == mirror.get("k/a") == b"ann"
+        with pytest.raises(dwcp.NotAcquired), client.lock("post", timeout_ms=0):
+            pass
+        client.delete(election.key)
+        assert election.lost.wait(60)
+
+
 def test_the_client_pauses_during_an_edit(client: SyncClient) -> None:
     doc = client.doc("notes")
     changes = doc.changes()
@@ -155,6 +167,7 @@ def test_an_interrupted_call_is_cancelled() -> None:
                 if not interrupted:
                     signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
         finally:
+            await asyncio.sleep(0.01)
             cancelled.set()
 
     def interrupt(*_: object) -> None:
@@ -168,7 +181,7 @@ def test_an_interrupted_call_is_cancelled() -> None:
     try:
         with pytest.raises(KeyboardInterrupt):
             thread.run(forever)
-        assert cancelled.wait(60)
+        assert cancelled.is_set(), "the caller waits for the cleanup"
     finally:
         thread.stop()
         signal.signal(signal.SIGUSR1, before)

@@ -105,6 +105,58 @@ async def test_etcdctl_locks_and_elects(ctl: Etcdctl) -> None:
     await end(leading)
 
 
+async def test_etcdctl_and_the_python_client_wait_in_one_queue(
+    ctl: Etcdctl, gateway: Running
+) -> None:
+    client = gateway.client
+
+    async def take() -> int:
+        async with client.lock("mutex") as lock:
+            return lock.token
+
+    async def etcdctl_takes() -> int:
+        (token,) = await ctl.run("lock", "mutex", "--", "sh", "-c", "echo $ETCD_LOCK_REV")
+        return int(token)
+
+    async with client.lock("mutex") as first, client.watch(prefix="mutex/") as joined:
+        waiters = []
+        for wait in (etcdctl_takes, take, etcdctl_takes, take):
+            waiters.append(asyncio.create_task(wait()))
+            await anext(joined)
+        assert not any(waiter.done() for waiter in waiters)
+    tokens = [first.token, *await asyncio.gather(*waiters)]
+    assert tokens == sorted(set(tokens))
+
+
+async def test_etcdctl_and_the_python_client_share_an_election(
+    ctl: Etcdctl, gateway: Running
+) -> None:
+    client = gateway.client
+    theirs = await ctl.start("elect", "post", "go")
+    key = await line_of(theirs)
+    ours = client.election("post", "python")
+    leader = await ours.leader()
+    assert leader is not None
+    assert (leader.key.decode(), leader.value) == (key, b"go")
+    listening = await ctl.start("elect", "--listen", "post")
+    assert [await line_of(listening) for _ in range(2)] == [key, "go"]
+    async with client.watch(prefix="post/") as joined:
+        elected = asyncio.create_task(ours.__aenter__())
+        await anext(joined)
+        successor = await ctl.start("elect", "post", "go again")
+        await anext(joined)
+    assert not elected.done()
+    await end(theirs)
+    await elected
+    assert [await line_of(listening) for _ in range(2)] == [ours.key.decode(), "python"]
+    await ours.proclaim("ready")
+    assert [await line_of(listening) for _ in range(2)] == [ours.key.decode(), "ready"]
+    await ours.__aexit__(None, None, None)
+    assert [await line_of(successor) for _ in range(2)][1] == "go again"
+    await end(listening)
+    await end(successor)
+
+
 async def test_etcdctl_shows_status_and_members(ctl: Etcdctl, gateway: Running) -> None:
     await ctl.run("put", "kept", "v" * 10_000)
     await ctl.run("put", "kept2", "v")

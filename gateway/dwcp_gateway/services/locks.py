@@ -1,8 +1,4 @@
-"""etcd's Lock and Election services. The oldest key under a name holds the lock.
-
-A key is named `name/lease`, and is deleted with its holder's lease. A waiter watches the newest key
-that is older than its own, and checks again when that key is deleted.
-"""
+"""etcd's Lock and Election services, on the queue that the Python client uses, too."""
 
 from __future__ import annotations
 
@@ -12,18 +8,14 @@ from functools import wraps
 from typing import Any, Final, TypeVar
 
 from dwcp import errors
-from dwcp.keys import prefix_end
+from dwcp.recipes import lock_queue
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
-    Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
-    KeyValue,
     LeaseGrantRequest,
     LeaseGrantResponse,
     PutRequest,
-    RangeRequest,
-    RangeResponse,
     TxnRequest,
     TxnResponse,
 )
@@ -99,7 +91,7 @@ async def resign(backend: Backend, m: election.ResignRequest) -> election.Resign
     _check_leader(m)
     gone = DeleteRangeRequest(m.leader.key)
     header, _ = await backend.ask(
-        TxnRequest((_created_at(m.leader.key, m.leader.rev),), (gone,)), TxnResponse
+        TxnRequest((lock_queue.created_at(m.leader.key, m.leader.rev),), (gone,)), TxnResponse
     )
     return election.ResignResponse(header=backend.header(header.revision))
 
@@ -107,7 +99,7 @@ async def resign(backend: Backend, m: election.ResignRequest) -> election.Resign
 @_with_unknown_code
 async def leader(backend: Backend, m: election.LeaderRequest) -> election.LeaderResponse:
     """Election.Leader: returns the current leader."""
-    revision, oldest = await _oldest(backend, m.name)
+    revision, oldest = await lock_queue.first(backend, m.name)
     if oldest is None:
         raise errors.Refused(Code.UNKNOWN, NO_LEADER)
     return election.LeaderResponse(header=backend.header(revision), kv=key_value(oldest))
@@ -118,19 +110,9 @@ async def observe(
 ) -> AsyncGenerator[election.LeaderResponse, None]:
     """Election.Observe: streams changes of the leader and its value."""
     async for m in requests:
-        prefix = m.name + b"/"
-        revision, shown = await _oldest(backend, m.name)
-        if shown is not None:
-            yield election.LeaderResponse(header=backend.header(revision), kv=key_value(shown))
-        async with backend.watch(prefix, prefix_end(prefix), start_revision=revision + 1) as watch:
-            async for _ in watch:
-                revision, oldest = await _oldest(backend, m.name)
-                if oldest is not None and oldest != shown:
-                    shown = oldest
-                    yield election.LeaderResponse(
-                        header=backend.header(revision), kv=key_value(oldest)
-                    )
-        return
+        async for revision, oldest in lock_queue.observe(backend, m.name):
+            if oldest is not None:
+                yield election.LeaderResponse(header=backend.header(revision), kv=key_value(oldest))
 
 
 def _check_leader(m: election.ProclaimRequest | election.ResignRequest) -> None:
@@ -152,77 +134,25 @@ async def _acquire(
 
     Returns the key, its create revision, and the store's revision.
     """
-    prefix = name + b"/"
-    key = prefix + b"%x" % lease
-    asked = TxnRequest(
-        (_created_at(key, 0),), (PutRequest(key, value, lease),), (RangeRequest(key),)
-    )
-    header, done = await backend.ask(asked, TxnResponse)
-    created = header.revision
-    if not done.succeeded:
-        (existing,) = done.responses
-        assert isinstance(existing, RangeResponse), "the result matches the request"
-        created = existing.kvs[0].create_revision
-        if existing.kvs[0].value != value:
-            same = _created_at(key, created)
-            asked = TxnRequest((same,), (PutRequest(key, value, lease),))
-            await backend.ask(asked, TxnResponse)
+    own = await lock_queue.join(backend, name, lease, value)
     try:
         while True:
-            revision, before = await _predecessor(backend, prefix, created)
+            revision, before = await lock_queue.position(backend, name, own)
             if before is None:
-                break
-            await _wait_until_deleted(backend, before, revision)
+                raise errors.Refused(Code.UNKNOWN, SESSION_EXPIRED)
+            if before is own:
+                return own.key, own.create_revision, revision
+            await lock_queue.wait_for_change(backend, before.key, after=revision)
     except asyncio.CancelledError:
         # the caller has left: its key must not block the others until its lease expires
-        await backend.ask(DeleteRangeRequest(key), DeleteRangeResponse)
+        await backend.ask(DeleteRangeRequest(own.key), DeleteRangeResponse)
         raise
-    # Our lease may have expired while we waited. Then somebody else may hold the lock by now.
-    header, mine = await backend.ask(RangeRequest(key), RangeResponse)
-    if not mine.kvs or mine.kvs[0].create_revision != created:
-        raise errors.Refused(Code.UNKNOWN, SESSION_EXPIRED)
-    return key, created, header.revision
-
-
-async def _predecessor(backend: Backend, prefix: bytes, created: int) -> tuple[int, bytes | None]:
-    """The newest key that is older than this one."""
-    asked = RangeRequest(
-        prefix,
-        prefix_end(prefix),
-        limit=1,
-        sort_order="DESCEND",
-        sort_target="CREATE",
-        max_create_revision=created - 1,
-        keys_only=True,
-    )
-    header, page = await backend.ask(asked, RangeResponse)
-    return header.revision, page.kvs[0].key if page.kvs else None
-
-
-async def _wait_until_deleted(backend: Backend, key: bytes, revision: int) -> None:
-    """Wait until a key that existed at a revision is deleted."""
-    async with backend.watch(key, start_revision=revision + 1, filters=["NOPUT"]) as watch:
-        async for _ in watch:
-            return
-
-
-async def _oldest(backend: Backend, name: bytes) -> tuple[int, KeyValue | None]:
-    prefix = name + b"/"
-    asked = RangeRequest(
-        prefix, prefix_end(prefix), limit=1, sort_order="ASCEND", sort_target="CREATE"
-    )
-    header, page = await backend.ask(asked, RangeResponse)
-    return header.revision, page.kvs[0] if page.kvs else None
 
 
 async def _put_if_leader(backend: Backend, held: election.LeaderKey, put: PutRequest) -> int:
     header, done = await backend.ask(
-        TxnRequest((_created_at(held.key, held.rev),), (put,)), TxnResponse
+        TxnRequest((lock_queue.created_at(held.key, held.rev),), (put,)), TxnResponse
     )
     if not done.succeeded:
         raise errors.Refused(Code.UNKNOWN, NOT_LEADER)
     return header.revision
-
-
-def _created_at(key: bytes, revision: int) -> Compare:
-    return Compare(key, "CREATE", create_revision=revision)

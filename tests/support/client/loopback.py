@@ -7,8 +7,10 @@ shared list. Consensus is tested separately, with complete replicas.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Self
 
 import msgspec
@@ -80,6 +82,12 @@ class LoopbackMember:
         """Answer pulls."""
         self._task = asyncio.create_task(self.pulls.run())
 
+    async def rest(self) -> None:
+        """Stop answering pulls."""
+        assert self._task is not None, "started"
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
     async def listen(self) -> None:
         app = web.Application()
         app.router.add_get("/dwcp/v1/connect", self.handler.get)
@@ -92,9 +100,7 @@ class LoopbackMember:
         if self.runner is not None:
             await self.handler.close()
             await self.runner.cleanup()
-            assert self._task is not None, "started"
-            self._task.cancel()
-            await asyncio.wait([self._task])
+            await self.rest()
             self.runner = None
 
     def admit(
@@ -135,6 +141,7 @@ class LoopbackMember:
 
     def page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
         page = Page(request, seen.upto, events, seen.compact_revision, 0, self.me, bytes(64))
+        self.cluster.compactions_reported += bool(seen.compact_revision)
         if self.alter_page is not None:
             page = self.alter_page(page)
         return self.cluster.members.sign_page(page)
@@ -181,6 +188,7 @@ class Loopback:
         self.members = Members(fast_reads=fast_reads, others=others)
         self.stamp_ms = stamp_ms
         self.log: list[Batch] = []
+        self.compactions_reported = 0
         self.nodes = [LoopbackMember(self, i) for i in range(self.members.n)]
 
     async def __aenter__(self) -> Self:
@@ -196,6 +204,21 @@ class Loopback:
     async def __aexit__(self, *error: object) -> None:
         for node in self.nodes:
             await node.stop()
+
+    def write_directory(self, directory: Path) -> None:
+        """Write the files that `Client.from_directory` and the commands need."""
+        genesis = msgspec.msgpack.encode(self.members.signed_genesis())
+        (directory / "genesis.msgpack").write_bytes(genesis)
+        self.members.client.save(directory / "client.key")
+
+    @asynccontextmanager
+    async def watches_held(self) -> AsyncIterator[None]:
+        """Answer no watch while the block runs. Everything else works."""
+        for node in self.nodes:
+            await node.rest()
+        yield
+        for node in self.nodes:
+            node.work()
 
     def lose_next_answer(self) -> None:
         """Drop the next result before it reaches a client."""

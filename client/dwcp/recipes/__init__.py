@@ -1,0 +1,1 @@
+"""Locks, elections, read-modify-write and mirrors, built from transactions, leases and watches."""

@@ -1,0 +1,259 @@
+"""Locks and elections. Both wait in the queue of lock_queue.py, with a lease of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from types import TracebackType
+from typing import Final, Self, TypeVar
+
+from dwcp import errors
+from dwcp._arguments import checked
+from dwcp._client.calls import Calls, driver_of
+from dwcp.keys import as_bytes
+from dwcp.lease import LeaseKeeper
+from dwcp.recipes import lock_queue
+from dwcp.results import Header
+from dwcp.txn import Condition
+from dwcp.wire.codes import Code
+from dwcp.wire.operations import KeyValue, Operation, PutRequest
+
+TTL_S: Final = 10
+RETRY_S: Final = 0.1
+
+_Response = TypeVar("_Response")
+_log = logging.getLogger("dwcp")
+
+
+class _RetryingStore:
+    """A store that repeats each request until the cluster answers."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._driver = driver_of(calls)
+        self.watch = self._driver.watch
+
+    async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
+        while True:
+            try:
+                return await self._driver.ask(operation, kind)
+            except lock_queue.NO_ANSWER as error:
+                _log.warning("a lock or election is waiting for the cluster: %s", error)
+                await asyncio.sleep(RETRY_S)
+
+
+class Lock:
+    """A lock that is held as long as an `async with` block runs. Get one from `Client.lock`.
+
+    Callers get it in the order in which they asked. It is not reentrant. A waiter keeps its place
+    while the cluster cannot be reached. If its lease expires, it joins the queue again.
+
+    A holder can lose the lock at any moment, for example if its process is paused. Nothing
+    interrupts the block then. Protect writes to the cluster with `guard`, and other writes with
+    `token`.
+
+    Attributes:
+        token: The fencing token: a number that is higher for each later holder. It is 0 before the
+            block begins.
+        key: The holder's key, `name/` and the ID of its lease. It is empty before the block begins.
+        lost: An `asyncio.Event` that is set when the lease has ended or the key was deleted. If the
+            cluster cannot be reached, it is set before the lease can have expired.
+
+    Example:
+        >>> async with client.lock("locks/report") as first:
+        ...     print(first.lost.is_set())
+        False
+        >>> async with client.lock("locks/report") as second:
+        ...     print(second.token > first.token)
+        True
+    """
+
+    def __init__(
+        self, calls: Calls, name: bytes, value: bytes, ttl_s: int, timeout_ms: int | None
+    ) -> None:
+        if not name:
+            raise ValueError("a lock or election needs a name that is not empty")
+        self.token = 0
+        self.key = b""
+        self.lost = asyncio.Event()
+        self._calls, self._store = calls, _RetryingStore(calls)
+        self._name, self._value, self._ttl_s = name, value, ttl_s
+        self._label = repr(name.decode(errors="backslashreplace"))
+        self._timeout_s = None if timeout_ms is None else max(timeout_ms, 0) / 1000
+        self._own: KeyValue | None = None
+        self._monitor: asyncio.Task[None] | None = None
+        self._lease: LeaseKeeper
+        self._is_entered = False
+
+    @property
+    def guard(self) -> Condition:
+        """A condition for `txn` and `update` that holds only until the lock is lost or released."""
+        own = self._held()
+        return Condition(lock_queue.created_at(own.key, own.create_revision))
+
+    async def __aenter__(self) -> Self:
+        if self._is_entered:
+            raise RuntimeError(f"{self._label} is in use: get a new object for each `async with`")
+        self._is_entered = True
+        self._lease = LeaseKeeper(self._calls, self._ttl_s, self.lost)
+        try:
+            async with asyncio.timeout(self._timeout_s or None):
+                while not await self._acquire():
+                    await self._lease.stop()
+        except BaseException as error:
+            await self._release()
+            if isinstance(error, TimeoutError):
+                message = f"{self._label} was not acquired within {self._timeout_s:g} s"
+                raise errors.NotAcquired(message) from None
+            raise
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self._release()
+
+    def _held(self) -> KeyValue:
+        if self._own is None:
+            raise RuntimeError(f"{self._label} has not been acquired: use it in `async with`")
+        return self._own
+
+    async def _acquire(self) -> bool:
+        """Wait in the queue with a new lease. Returns False if the place in the queue was lost."""
+        store = driver_of(self._calls) if self._timeout_s == 0 else self._store
+        await self._lease.start()
+        try:
+            own = await lock_queue.join(store, self._name, self._lease.id, self._value)
+        except errors.Refused as refused:
+            if refused.code == Code.NOT_FOUND:  # the lease has already expired
+                return False
+            raise
+        while True:
+            revision, before = await lock_queue.position(store, self._name, own)
+            if before is None:
+                return False
+            if before is not own:
+                self._check_can_wait_for(before)
+                await lock_queue.wait_for_change(store, before.key, after=revision)
+            elif self._lease.is_fresh:
+                break
+            else:  # after a pause or an outage, the answer may be older than the lease's end
+                await self._lease.renew()
+        # The token is what etcdctl passes as ETCD_LOCK_REV. A key's create revision could be below
+        # the token of an etcdctl that held the lock before.
+        self._own, self.key, self.token = own, own.key, revision
+        self.lost.clear()
+        self._monitor = asyncio.create_task(self._watch_key(own, revision), name="dwcp-lock")
+        return True
+
+    def _check_can_wait_for(self, before: KeyValue) -> None:
+        if not before.lease:
+            raise errors.Refused(
+                Code.FAILED_PRECONDITION,
+                f"{self._label} would never be free, because the key "
+                f"{before.key.decode(errors='backslashreplace')!r} has no lease: "
+                "choose a name that has no other keys below it",
+            )
+        if self._timeout_s == 0:
+            raise errors.NotAcquired(f"{self._label} is held by another caller")
+
+    async def _watch_key(self, own: KeyValue, revision: int) -> None:
+        """Set `lost` when the key is deleted, or cannot be watched any more."""
+        try:
+            while not await lock_queue.wait_for_change(self._store, own.key, after=revision):
+                revision, before = await lock_queue.position(self._store, self._name, own)
+                if before is None:
+                    break
+        except errors.DWCPError as error:
+            _log.warning("%s counts as lost: %s", self._label, error)
+        self.lost.set()
+
+    async def _release(self) -> None:
+        """Revoke the lease. That deletes the key, even if its put is still on its way."""
+        if self._monitor is not None:
+            self._monitor.cancel()
+        try:
+            await self._lease.stop()
+        finally:
+            self._is_entered = False
+
+
+@checked
+class Election(Lock):
+    """An election of one leader among several programs. Get one from `Client.election`.
+
+    `async with` waits until this candidate is the leader, and its end resigns. It is a `Lock`
+    whose holder publishes a value, such as its address. `leader` and `observe` also work without
+    `async with`.
+
+    Attributes:
+        token: The fencing token: a number that is higher for each later leader.
+        key: The leader's key, `name/` and the ID of its lease.
+        lost: An `asyncio.Event` that is set when this candidate may no longer be the leader.
+
+    Example:
+        >>> async with client.election("elections/scheduler", "10.0.0.7"):
+        ...     print((await client.election("elections/scheduler").leader()).value)
+        b'10.0.0.7'
+    """
+
+    async def proclaim(self, value: str | bytes) -> None:
+        """Publish a new value, and stay the leader.
+
+        Args:
+            value: The value. A string is encoded as UTF-8.
+
+        Raises:
+            LockLost: If this candidate is no longer the leader.
+            DWCPError: If there is no valid answer in time, or the client is not running.
+
+        Example:
+            >>> async with client.election("elections/scheduler", "starting") as election:
+            ...     await election.proclaim("ready")
+            ...     print((await election.leader()).value)
+            b'ready'
+        """
+        own = self._held()
+        put = PutRequest(own.key, as_bytes(value), own.lease)
+        if not (await self._calls.txn([self.guard], [put])).succeeded:
+            raise errors.LockLost(f"this candidate is no longer the leader of {self._label}")
+
+    async def leader(self) -> KeyValue | None:
+        """Get the current leader.
+
+        Returns:
+            The leader's key with its value, or None if there is no candidate.
+
+        Raises:
+            DWCPError: If there is no valid answer in time, or the client is not running.
+
+        Example:
+            >>> await client.election("elections/scheduler").leader() is None
+            True
+        """
+        _, leader = await lock_queue.first(driver_of(self._calls), self._name)
+        return leader
+
+    async def observe(self) -> AsyncIterator[KeyValue | None]:
+        """Follow the leader and its value. It waits while the cluster cannot be reached.
+
+        Returns:
+            An iterator that gives the result of `leader` at once, and again after each change.
+            Of several quick changes, it may give only the last.
+
+        Raises:
+            DWCPError: If this client may not read the election's keys, or is not running.
+
+        Example:
+            >>> leaders = client.election("elections/scheduler").observe()
+            >>> await anext(leaders) is None
+            True
+            >>> async with client.election("elections/scheduler", "10.0.0.7"):
+            ...     print((await anext(leaders)).value)
+            b'10.0.0.7'
+        """
+        async for _, leader in lock_queue.observe(self._store, self._name):
+            yield leader

@@ -1,0 +1,116 @@
+"""The queue behind locks and elections, shared by the client and the gateway.
+
+It has etcd's layout, so programs for etcd can join the same queue. Each candidate writes the key
+`name/lease`, which is deleted with its lease. The oldest key wins. A candidate watches only the key
+before its own, so a release wakes one of them.
+
+Every request here is safe to repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final, Protocol, TypeVar
+
+from dwcp import errors
+from dwcp._watches.subscription import Subscription
+from dwcp.keys import prefix_end
+from dwcp.results import Header
+from dwcp.wire.operations import (
+    Compare,
+    KeyValue,
+    Operation,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
+
+NO_ANSWER: Final = (errors.TimedOut, errors.Busy, errors.Indeterminate)
+"""The errors that end when the cluster answers again."""
+
+_Response = TypeVar("_Response")
+
+
+class Store(Protocol):
+    """Access to the cluster: a client's driver, or a gateway's backend."""
+
+    async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
+        """Execute one operation."""
+        ...
+
+    def watch(self, key: bytes, range_end: bytes = b"", *, start_revision: int) -> Subscription:
+        """Create a watch."""
+        ...
+
+
+def created_at(key: bytes, revision: int) -> Compare:
+    """The condition that a key was created at this revision, and not deleted since."""
+    return Compare(key, "CREATE", create_revision=revision)
+
+
+async def join(store: Store, name: bytes, lease: int, value: bytes) -> KeyValue:
+    """Add a lease to the queue, and return its key. If it is there already, update its value."""
+    key = b"%s/%x" % (name, lease)
+    put, read = PutRequest(key, value, lease), RangeRequest(key, keys_only=True)
+    update = TxnRequest((Compare(key, "VALUE", "NOT_EQUAL", value=value),), (put,))
+    request = TxnRequest((created_at(key, 0),), (put, read), (update, read))
+    _, done = await store.ask(request, TxnResponse)
+    own = done.responses[-1]
+    assert isinstance(own, RangeResponse), "the result matches the request"
+    return own.kvs[0]
+
+
+async def position(store: Store, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
+    """The store's revision, and the key before `own`: `own` if it is first, None if it is gone."""
+    request = RangeRequest(
+        *_interval(name),
+        limit=2,
+        sort_order="DESCEND",
+        sort_target="CREATE",
+        max_create_revision=own.create_revision,
+        keys_only=True,
+    )
+    header, page = await store.ask(request, RangeResponse)
+    others = [
+        kv for kv in page.kvs if (kv.key, kv.create_revision) != (own.key, own.create_revision)
+    ]
+    if len(others) == len(page.kvs):
+        return header.revision, None
+    return header.revision, others[0] if others else own
+
+
+async def first(store: Store, name: bytes) -> tuple[int, KeyValue | None]:
+    """The store's revision, and the oldest key in the queue."""
+    request = RangeRequest(*_interval(name), limit=1, sort_order="ASCEND", sort_target="CREATE")
+    header, page = await store.ask(request, RangeResponse)
+    return header.revision, page.kvs[0] if page.kvs else None
+
+
+async def observe(store: Store, name: bytes) -> AsyncIterator[tuple[int, KeyValue | None]]:
+    """Yield the result of `first`, now and whenever the oldest key or its value has changed."""
+    revision, shown = await first(store, name)
+    yield revision, shown
+    while True:
+        await wait_for_change(store, *_interval(name), after=revision)
+        revision, oldest = await first(store, name)
+        if oldest != shown:
+            shown = oldest
+            yield revision, shown
+
+
+async def wait_for_change(store: Store, key: bytes, range_end: bytes = b"", *, after: int) -> bool:
+    """Wait until keys may have changed after a revision. Returns True if it saw a deletion.
+
+    It also returns if a compaction has removed the events, so the caller has to read again.
+    """
+    with suppress(errors.Compacted, *NO_ANSWER):
+        async with store.watch(key, range_end, start_revision=after + 1) as watch:
+            return any(event.type == "DELETE" for event in (await anext(watch)).events)
+    return False
+
+
+def _interval(name: bytes) -> tuple[bytes, bytes]:
+    return name + b"/", prefix_end(name + b"/")

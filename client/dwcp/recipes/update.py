@@ -1,0 +1,80 @@
+"""Read-modify-write: write only if nothing that was read has changed, and otherwise try again."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Final
+
+from dwcp import errors
+from dwcp._client.calls import Calls
+from dwcp.keys import as_bytes
+from dwcp.txn import Condition, Delete, Get, Key, Txn
+from dwcp.wire.operations import KeyValue, PutRequest, TxnResponse
+
+ATTEMPTS: Final = 50
+BACKOFF_S_MIN: Final = 0.01
+BACKOFF_S_MAX: Final = 1.0
+
+Changes = Mapping[Any, str | bytes | None]
+"""New values by key, which is a string or bytes. None deletes the key."""
+Modify = Callable[[dict[Any, bytes]], Changes | Awaitable[Changes]]
+
+
+async def update(
+    calls: Calls,
+    keys: str | bytes | Collection[str | bytes],
+    modify: Modify,
+    guard: Condition | None,
+    attempts: int,
+    timeout_ms: int | None,
+) -> Changes:
+    """See Client.update."""
+    if attempts < 1:
+        raise ValueError(f"attempts must be at least 1, not {attempts}")
+    names = {key: as_bytes(key) for key in ([keys] if isinstance(keys, (str, bytes)) else keys)}
+    guards = () if guard is None else (guard,)
+    # If the write fails, this tells a lost lock from a conflict.
+    check_guard = [Txn(guards)] if guards else []
+    backoff_s = BACKOFF_S_MIN
+    for attempt in range(attempts):
+        if attempt:
+            await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - only spreads retries
+            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+        read = await calls.txn(then=[Get(key) for key in names.values()], timeout_ms=timeout_ms)
+        old = {kv.key: kv for kv in read.kvs}
+        changes = modify({name: old[key].value for name, key in names.items() if key in old})
+        if inspect.isawaitable(changes):
+            changes = await changes
+        writes = _writes(changes, old)
+        if not writes and not guards:
+            return changes
+        unchanged = [
+            Key(key).mod_revision == (old[key].mod_revision if key in old else 0)
+            for key in names.values()
+        ]
+        # Indeterminate must reach the caller. Nothing can tell whether this write or an equal one
+        # of another caller has changed the keys, so a retry could apply the change twice.
+        done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=timeout_ms)
+        if done.succeeded:
+            return changes
+        if any(isinstance(one, TxnResponse) and not one.succeeded for one in done.responses):
+            raise errors.LockLost("the guard no longer holds, so nothing was written")
+    raise errors.Conflict(
+        f"other callers changed the keys during each of {attempts} attempts, and nothing was "
+        "written: allow more attempts, or take a lock first"
+    )
+
+
+def _writes(changes: object, old: Mapping[bytes, KeyValue]) -> list[Delete | PutRequest]:
+    if not isinstance(changes, Mapping):
+        raise TypeError(
+            f"the function must return a dict of the new values, not {type(changes).__name__}"
+        )
+    values = ((as_bytes(key), value) for key, value in changes.items())
+    return [
+        Delete(key) if value is None else PutRequest(key, as_bytes(value), ignore_lease=key in old)
+        for key, value in values
+    ]

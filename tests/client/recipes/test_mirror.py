@@ -1,0 +1,78 @@
+"""The local copy of a prefix."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dwcp import Access, Client, Delete, Put, errors
+from support.client.loopback import Loopback
+from support.replica.wait import until
+
+
+async def test_a_mirror_shows_whole_revisions_of_its_prefix(client: Client) -> None:
+    await client.execute(*(Put(f"c/{number:03}", "0") for number in range(200)), Put("d", "0"))
+    async with client.mirror("c/") as mirror:
+        snapshots = mirror.snapshots()
+        first = await anext(snapshots)
+        await client.put("d", "1")
+        await mirror.catch_up()
+        assert not await mirror.wait_for_change(first.revision, timeout_ms=0)
+        done = await client.txn(then=[Put("c/000", "1"), Delete("c/001"), Put("c/", "new")])
+        second = await anext(snapshots)
+        assert (second.revision, second["c/000"], second.get("c/001")) == (
+            done.revision,
+            b"1",
+            None,
+        )
+        assert (next(iter(second)), mirror.get("c/")) == (b"c/", b"new")
+        assert (len(first), set(first.values())) == (200, {b"0"})
+        with pytest.raises(ValueError, match="include the prefix"):
+            mirror.get("000")
+    with pytest.raises(errors.ClientClosed):
+        await anext(snapshots)
+    with pytest.raises(errors.ClientClosed):
+        mirror.snapshot()
+
+
+async def test_a_mirror_reads_again_after_a_compaction(client: Client, loopback: Loopback) -> None:
+    await client.put("c/deleted", "0")
+    async with client.mirror("c/") as mirror:
+        async with loopback.watches_held():
+            await client.delete("c/deleted")
+            await client.put("c/a", "1")
+            await client.compact((await client.put("c/a", "2")).revision)
+        await mirror.catch_up()
+        assert loopback.compactions_reported
+        assert dict(mirror.snapshot()) == {b"c/a": b"2"}
+        await client.put("c/a", "3")
+        await mirror.catch_up()
+        assert mirror.get("c/a") == b"3"
+
+
+@pytest.mark.slow
+async def test_a_mirror_whose_watch_is_silent_becomes_stale_and_recovers(
+    client: Client, loopback: Loopback, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Reads still work, so only comparing their revision with the watch's can reveal this."""
+    async with client.mirror("c/", max_age_ms=600) as mirror:
+        async with loopback.watches_held():
+            await client.put("c/a", "1")
+            await until(lambda: "may lack the changes" in caplog.text, what="a warning")
+            with pytest.raises(errors.Stale):
+                mirror.get("c/a")
+            with pytest.raises(errors.Stale):
+                mirror.snapshot()
+        await until(lambda: mirror.age_ms < 300, what="it has caught up")
+        assert mirror.get("c/a") == b"1"
+
+
+async def test_a_mirror_ends_when_its_client_may_no_longer_read(client: Client) -> None:
+    async with client.mirror("") as mirror:
+        waiting = asyncio.create_task(mirror.wait_for_change(mirror.snapshot().revision))
+        await client.set_access(client.public_key, Access(admin=True))
+        with pytest.raises(errors.Refused, match="permission denied"):
+            await waiting
+        with pytest.raises(errors.Refused, match="permission denied"):
+            mirror.get("a")
