@@ -41,6 +41,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "lease list": ["-o json"],
     "lease revoke": ["694d7a1c"],
     "lease timetolive": ["694d7a1c --keys"],
+    "lock": ["locks/report  # until Ctrl-C", "locks/report --wait 0 -- ./report.sh --daily"],
     "bench": ["write --clients 64 --seconds 10"],
     "console": ["--api-authority ca.crt"],
     "gateway": ["--listen 127.0.0.1:12379"],

@@ -48,6 +48,7 @@ SECTIONS: Final[Sections] = {
         "watch": Lazy("data.watch:watch", "Print changes of keys as they happen."),
         "compact": Lazy("data.keys:compact", "Discard the history before a revision."),
         "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),
+        "lock": Lazy("data.lock:lock", "Hold a lock, or run a command while holding it."),
         "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
     },
     "Monitor and troubleshoot": {

@@ -79,7 +79,9 @@ NOT_FOLLOWED = {
     SAME: {
         "cli/common/interrupt.py: status",
         "cli/data/keys.py: status",
+        "cli/data/lock.py: status",
         "cli/diagnostics/links.py: status",
+        "client/recipes/mirror.py: status",
         "console/src/conditions.ts: status",
         "console/src/index.html: status",
         "gateway/auth/account_store.py: status",

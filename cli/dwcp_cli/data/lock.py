@@ -1,0 +1,159 @@
+"""`dwcp lock`: holds a lock like `etcdctl lock`, and ends its command if the lock is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import signal
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.lease import SAFE_SHARE
+from dwcp.recipes.lock import TTL_S, Lock
+from dwcp_cli.common.output import serialize
+from dwcp_cli.data.keys import Source, options, with_client
+
+EXIT_NOT_ACQUIRED: Final = 6
+EXIT_LOST: Final = 7
+EXIT_CANNOT_RUN: Final = 127
+EXIT_SIGNAL: Final = 128
+"""A shell adds this to the number of the signal that ended a program."""
+EXIT_HELP: Final = (
+    "Exit codes: that of COMMAND, or 0 released; 1 refused; 2 wrong usage; 3 no cluster in DIR; "
+    "4 or 5 no answer; 6 not acquired within --wait; 7 lost; 127 COMMAND could not start."
+)
+WHY_LOST: Final = (
+    "its lease ended, its key was deleted, or the cluster did not answer in time. "
+    "Check `dwcp status`"
+)
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+@click.command(epilog=EXIT_HELP)
+@click.argument("name")
+@click.argument("command", nargs=-1, metavar="[-- COMMAND [ARGUMENT]...]")
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=click.IntRange(min=2),
+    default=TTL_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the lock stays held if this process is killed.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(min=0, max=10**9),
+    metavar="SECONDS",
+    help="Give up if the lock is not free by then. 0 tries once. By default there is no limit.",
+)
+@options
+def lock(
+    name: str,
+    command: tuple[str, ...],
+    *,
+    ttl_s: int,
+    wait_s: float | None,
+    source: Source,
+    output: str,
+    timeout_s: float,
+) -> None:
+    """Wait for the lock NAME, and hold it while COMMAND runs.
+
+    Without COMMAND, print the lock's key and hold the lock until Ctrl-C.
+
+    COMMAND gets the fencing token in DWCP_LOCK_TOKEN and the key in DWCP_LOCK_KEY, and also under
+    etcdctl's names ETCD_LOCK_REV and ETCD_LOCK_KEY. If the lock is lost, COMMAND and its child
+    processes get SIGTERM, and SIGKILL after a tenth of --ttl.
+    """
+    if not name:
+        raise click.BadParameter("must not be empty", param_hint="NAME")
+
+    async def run(client: Client) -> int:
+        wait_ms = None if wait_s is None else math.ceil(wait_s * 1000)
+        wanted = client.lock(os.fsencode(name), ttl_s=ttl_s, timeout_ms=wait_ms)
+        try:
+            return await _Holder(wanted, command, output, ttl_s * (1 - SAFE_SHARE)).run()
+        except errors.NotAcquired as error:
+            return _report(EXIT_NOT_ACQUIRED, f"the lock {error}")
+        except errors.LockLost:
+            return _report(EXIT_LOST, f"the lock {name!r} was lost: {WHY_LOST}")
+
+    raise SystemExit(with_client(source, timeout_s, run))
+
+
+def _report(code: int, problem: str) -> int:
+    click.echo(f"Error: {problem}", err=True)
+    return code
+
+
+class _Holder:
+    """Waits for the lock and holds it. Signals go to the command while there is one."""
+
+    def __init__(self, wanted: Lock, command: tuple[str, ...], output: str, grace_s: float) -> None:
+        self._lock, self._command, self._output, self._grace_s = wanted, command, output, grace_s
+        self._process: asyncio.subprocess.Process | None = None
+        self._signal = 0
+
+    async def run(self) -> int:
+        """Return the exit code. Raises LockLost."""
+        work = asyncio.create_task(self._hold())
+        for number in SIGNALS:
+            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number, work)
+        try:
+            return await work
+        except asyncio.CancelledError:
+            return 0 if self._lock.token and not self._command else EXIT_SIGNAL + self._signal
+
+    def _on_signal(self, number: int, work: asyncio.Task[int]) -> None:
+        self._signal = number
+        if self._process is None:
+            work.cancel()
+        elif not (number == signal.SIGINT and _is_in_foreground()):
+            with suppress(ProcessLookupError):
+                self._process.send_signal(number)
+
+    async def _hold(self) -> int:
+        async with self._lock as held:
+            key, token = os.fsdecode(held.key), str(held.token)
+            if self._command:
+                names = {"DWCP_LOCK_KEY": key, "DWCP_LOCK_TOKEN": token}
+                names |= {"ETCD_LOCK_KEY": key, "ETCD_LOCK_REV": token}
+                return await self._run_command(os.environ | names)
+            fields = {"key": held.key.decode(errors="backslashreplace"), "token": held.token}
+            click.echo(held.key if self._output == "table" else serialize(fields, self._output))
+            await held.lost.wait()
+            raise errors.LockLost
+
+    async def _run_command(self, environment: dict[str, str]) -> int:
+        from dwcp_cli.common.process_tree import end_with_children  # psutil is slow to load
+
+        try:
+            process = await asyncio.create_subprocess_exec(*self._command, env=environment)
+        except OSError as error:
+            return _report(EXIT_CANNOT_RUN, f"cannot run {self._command[0]}: {error.strerror}")
+        self._process = process
+        ended = asyncio.create_task(process.wait())
+        lost = asyncio.create_task(self._lock.lost.wait())
+        await asyncio.wait((ended, lost), return_when=asyncio.FIRST_COMPLETED)
+        lost.cancel()
+        if not ended.done():
+            await end_with_children(process.pid, self._grace_s)
+        code = await ended
+        if self._lock.lost.is_set():
+            raise errors.LockLost
+        return code if code >= 0 else EXIT_SIGNAL - code
+
+
+def _is_in_foreground() -> bool:
+    """True if the terminal sends Ctrl-C to the command, too."""
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False

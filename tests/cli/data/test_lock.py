@@ -1,0 +1,102 @@
+"""`dwcp lock`, as a process."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from dwcp import Client
+from support.client.loopback import Loopback
+from support.replica.wait import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+Process = asyncio.subprocess.Process
+Start = Callable[..., Awaitable[Process]]
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[Client]:
+    async with Loopback(time.time_ns() // 1_000_000) as loopback:
+        loopback.write_directory(tmp_path)
+        async with Client.from_directory(tmp_path, documents=False) as started:
+            yield started
+
+
+@pytest.fixture
+async def start(tmp_path: Path, client: Client) -> AsyncIterator[Start]:
+    started: list[Process] = []
+
+    async def one(*words: str) -> Process:
+        command = (sys.executable, "-m", "dwcp_cli", "lock", "--data", tmp_path, "door", *words)
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        started.append(
+            await asyncio.create_subprocess_exec(*command, start_new_session=True, **pipes)
+        )
+        return started[-1]
+
+    yield one
+    for process in started:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()
+
+
+async def line_of(process: Process) -> str:
+    assert process.stdout is not None
+    return (await process.stdout.readline()).decode().strip()
+
+
+async def test_it_holds_the_lock_until_it_is_stopped(start: Start, client: Client) -> None:
+    holder = await start()
+    key = await line_of(holder)
+    async with client.watch(prefix="door/") as joined:
+        waiter = await start("--", "true")
+        await anext(joined)
+    waiter.terminate()
+    impatient = await start("--wait", "0", "--", "true")
+    assert (await waiter.wait(), await impatient.wait()) == (128 + signal.SIGTERM, 6)
+    assert [kv.key.decode() for kv in await client.get(prefix="door/")] == [key]
+    holder.terminate()
+    assert await holder.wait() == 0
+    assert (await client.leases()).ids == ()
+
+
+async def test_the_command_gets_the_token_and_signals_and_gives_the_exit_code(
+    start: Start, client: Client
+) -> None:
+    script = "trap 'exit 42' TERM; echo $DWCP_LOCK_KEY $DWCP_LOCK_TOKEN; while sleep .1; do :; done"
+    holder = await start("--", "sh", "-c", script)
+    key, token = (await line_of(holder)).split()
+    held = await client.get(key)
+    assert held is not None
+    assert int(token) == held.create_revision
+    holder.terminate()
+    assert await holder.wait() == 42
+    missing = await start("--", "./no-such-program")
+    assert b"cannot run ./no-such-program" in (await missing.communicate())[1]
+    assert (missing.returncode, (await client.leases()).ids) == (127, ())
+
+
+async def test_a_lost_lock_ends_the_command_and_its_children(start: Start, client: Client) -> None:
+    holder = await start("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $!; wait")
+    child = psutil.Process(int(await line_of(holder)))
+    await client.delete(prefix="door/")
+    assert b"the lock 'door' was lost" in (await holder.communicate())[1]
+    assert holder.returncode == 7
+
+    def has_ended() -> bool:
+        with suppress(psutil.NoSuchProcess):
+            return child.status() == psutil.STATUS_ZOMBIE
+        return True
+
+    await until(has_ended, what="the child has ended")
