@@ -50,6 +50,13 @@ def test_the_console_guide_works(here: Path) -> None:
         assert json.loads(page.sh("dwcp report -o json"))["bytes"]
 
 
+def test_the_coordination_guide_works(here: Path) -> None:
+    """tests/examples/test_coordination.py runs the page's Python."""
+    with Page("how-to/coordination.md", here) as page:
+        up(page)
+        page.run("dwcp lock", "dwcp put accounts/ann", "python examples/transfer.py")
+
+
 def test_the_members_guide_works(here: Path) -> None:
     with Page("how-to/members.md", here) as page:
         up(page)

@@ -88,7 +88,7 @@ def test_commands_and_options_exist(name: str) -> None:
     lines = [step.command for step in pages.steps(page) if step.command.startswith(programs)]
     for line in lines + re.findall(r"`((?:kubectl )?dwcp [^`]+)`", page.read_text()):
         command = plugin if line.startswith("kubectl") else dwcp
-        words = shlex.split(re.split(r" [|&>]", line.removeprefix("kubectl "))[0])[1:]
+        words = shlex.split(re.split(r" [|&>]| -- ", line.removeprefix("kubectl "))[0])[1:]
         while isinstance(command, click.Group) and words and not words[0].startswith("-"):
             command = command.get_command(click.Context(command), words.pop(0))
             assert command is not None, line

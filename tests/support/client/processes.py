@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -13,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.records import Parameters
-from support.replica.harness import Http, Operator, Processes
+from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from support.replica.harness import Http, Operator, Place, Processes
 
 LENIENT = Parameters(checkpoint_interval=10, request_timeout_ms=500)
 LIE = ("--test-strategy", "wrong-replies")
@@ -46,7 +47,7 @@ async def dwcp(
 
 @asynccontextmanager
 async def process_cluster(
-    path: Path, liar: int | None = None
+    path: Path, liar: int | None = None, protocol: Protocol = "pbft"
 ) -> AsyncIterator[tuple[Processes, Path]]:
     """Start four replicas. Yields them, and a data directory like that of `dwcp up`."""
     with Processes(path) as processes:
@@ -57,9 +58,38 @@ async def process_cluster(
                 processes.start(place)
         async with Http() as http:
             operator = Operator(http, [processes.client])
+            if protocol == "raft":
+                operator.protocol, operator.modes = protocol, ModePolicy(first="Datacenter")
             genesis = await operator.bootstrap(processes.places, LENIENT)
         directory = path / "cluster"
         directory.mkdir()
         (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         processes.client.save(directory / "client.key")
         yield processes, directory
+
+
+@asynccontextmanager
+async def failed_member(
+    processes: Processes, number: signal.Signals = signal.SIGKILL, *, leader: bool = True
+) -> AsyncIterator[None]:
+    """Kill or freeze the leader or a follower while the block runs."""
+    async with Http() as http:
+        chosen: list[Place] = []
+
+        async def choose() -> bool:
+            leaders = {(await http.status(place)).get("primary") for place in processes.places}
+            chosen[:] = [one for one in processes.places if (one.name in leaders) == leader]
+            return len(leaders) == 1 and None not in leaders
+
+        await http.eventually(choose, what="all members follow one leader", seconds=60)
+        place = chosen[0]
+        processes.signal(place, number)
+        try:
+            yield
+        finally:
+            if number == signal.SIGKILL:
+                processes.wait(place)
+                processes.start(place)
+            else:
+                processes.signal(place, signal.SIGCONT)
+        await http.eventually(lambda: http.is_ready(place), what="it is back", seconds=60)
