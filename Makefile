@@ -118,6 +118,9 @@ docs: setup-dev ## build the documentation site into build/site; needs Node.js
 console: ## build the web console into the Python package; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
+picture: setup-dev ## take the README's picture of the console, about five minutes; needs Chromium
+	@PYTHONPATH=tests $(BIN)/python -m support.console.readme_picture
+
 release: setup ## build the wheels, image, charts, manifest, OLM bundle, SBOM, notes and checksums into dist
 	@$(BIN)/python -m tools.release $(or $(IMAGE),dwcp)
 
@@ -136,4 +139,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model docs generate reference release
+.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model docs generate reference release
