@@ -76,17 +76,17 @@ export function LinkTable({ seen }: { seen: Overview }) {
   const cell = (a: number, b: number) => {
     const link = seen.links.find((one) => (one.a === a && one.b === b) || (one.a === b && one.b === a));
     if (link === undefined) return "";
-    return trip(link);
+    return trip(link).replace(" ms", "");
   };
   return (
     <table class="matrix">
-      <caption class="hidden">Round trips between members</caption>
+      <caption class="hidden">Round trips between members, in ms</caption>
       <thead>
         <tr>
-          <td />
+          <td>ms</td>
           {seen.members.map((member) => (
-            <th key={member.name} scope="col">
-              {member.name}
+            <th key={member.name} scope="col" aria-label={member.name}>
+              {member.name.slice(member.name.lastIndexOf("-") + 1)}
             </th>
           ))}
         </tr>
