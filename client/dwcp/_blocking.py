@@ -174,7 +174,7 @@ class Twin:
         self._inner, self._thread = inner, thread
 
     def _twin_of(self, value: Any) -> Any:
-        twin = self._by_class.get(type(value))
+        twin = next(filter(None, map(self._by_class.get, type(value).__mro__)), None)
         return value if twin is None else twin(value, self._thread)
 
 
@@ -182,7 +182,18 @@ class ContextTwin(Twin):
     """Offers `with` for `async with`."""
 
     def __enter__(self) -> Self:
-        self._thread.run(self._inner.__aenter__)
+        entered = threading.Event()
+
+        async def enter() -> None:
+            await self._inner.__aenter__()
+            entered.set()
+
+        try:
+            self._thread.run(enter)
+        except BaseException:
+            if entered.is_set():  # Ctrl-C came too late to cancel it, and `with` will not exit
+                self.__exit__(None, None, None)
+            raise
         return self
 
     def __exit__(self, *error: object) -> None:

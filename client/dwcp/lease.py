@@ -37,6 +37,27 @@ class _LeaseCalls(Protocol):
         ...
 
 
+class LostSignal(asyncio.Event):
+    """An event with a deadline. `is_set` reads the clock, because a blocked loop runs no timers."""
+
+    _deadline: tuple[asyncio.AbstractEventLoop, asyncio.TimerHandle] | None = None
+
+    def is_set(self) -> bool:
+        """True if it was set, or its deadline has passed."""
+        if self._deadline is not None and self._deadline[0].time() >= self._deadline[1].when():
+            return True
+        return super().is_set()
+
+    def set_at(self, when_s: float | None) -> None:
+        """Move the deadline to this time of the loop's clock. None removes it."""
+        if self.is_set():
+            self.set()
+        if self._deadline is not None:
+            self._deadline[1].cancel()
+        loop = asyncio.get_running_loop()
+        self._deadline = None if when_s is None else (loop, loop.call_at(when_s, self.set))
+
+
 class LeaseKeeper:
     """Renews a lease, and sets `lost` as soon as it has ended or may be about to.
 
@@ -44,14 +65,13 @@ class LeaseKeeper:
     one time to live from then, which the client can measure without hearing from anybody.
     """
 
-    def __init__(self, calls: _LeaseCalls, ttl_s: int, lost: asyncio.Event) -> None:
+    def __init__(self, calls: _LeaseCalls, ttl_s: int, lost: LostSignal) -> None:
         self.id = 0
         self.ttl_s = ttl_s
         self._calls = calls
         self._lost = lost
         self._loop = asyncio.get_running_loop()
         self._renewed_s = -math.inf
-        self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -70,9 +90,9 @@ class LeaseKeeper:
     async def stop(self) -> None:
         """Revoke the lease, if there is one, even if the caller is cancelled meanwhile."""
         task, self._task = self._task, None
-        if task is not None and self._timer is not None:
+        if task is not None:
             task.cancel()
-            self._timer.cancel()
+            self._lost.set_at(None)
             await asyncio.shield(self._revoke(self.id))
 
     async def renew(self) -> bool:
@@ -93,9 +113,7 @@ class LeaseKeeper:
 
     def _extend(self, sent_s: float) -> None:
         self._renewed_s = sent_s
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_at(sent_s + self.ttl_s * SAFE_SHARE, self._lost.set)
+        self._lost.set_at(sent_s + self.ttl_s * SAFE_SHARE)
 
     async def _keep_alive(self) -> None:
         # This goes on after `lost`: an outage of the cluster does not end a lease.
@@ -137,7 +155,7 @@ class Lease:
     def __init__(self, calls: _LeaseCalls, ttl_s: int) -> None:
         self.id = 0
         self.ttl_s = ttl_s
-        self.lost = asyncio.Event()
+        self.lost = LostSignal()
         self._calls = calls
         self._keeper: LeaseKeeper
 

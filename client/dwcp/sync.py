@@ -42,7 +42,9 @@ _P = ParamSpec("_P")
 class SyncEvent(Twin, of=asyncio.Event):
     """A signal, such as `lease.lost`. Read it like a `threading.Event`."""
 
-    is_set = plain(asyncio.Event.is_set)
+    def is_set(self) -> bool:
+        """Whether the signal is set."""
+        return bool(self._thread.call(self._inner.is_set))
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the signal is set, for at most `timeout_s`. Returns whether it is set."""
@@ -162,7 +164,8 @@ class SyncClient(Twin, of=Client):
     `lease.lost` has `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
     It runs a `Client` on a thread of its own, which pauses inside `with doc.edit()`. Keep that
-    block short. A call inside it that needs the cluster raises `RuntimeError`.
+    block short: no lease or lock is renewed meanwhile. A call inside it that needs the cluster
+    raises `RuntimeError`.
 
     Example:
         >>> with dwcp.SyncClient.from_directory(".dwcp") as client:

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
@@ -185,6 +186,27 @@ def test_an_interrupted_call_is_cancelled() -> None:
     finally:
         thread.stop()
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_an_interrupt_just_after_a_lock_is_acquired_releases_it(client: SyncClient) -> None:
+    def interrupt(frame: FrameType, event: str, _: object) -> None:
+        if event == "return" and frame.f_code is LoopThread.run.__code__:
+            raise KeyboardInterrupt  # this also removes the hook
+
+    lock = client.lock("door")
+    sys.setprofile(interrupt)
+    with pytest.raises(KeyboardInterrupt), lock:
+        pass
+    assert lock.token
+    assert (client.get(prefix="door/"), client.leases().ids) == ([], ())
+
+
+def test_a_lock_counts_as_lost_if_an_edit_holds_up_its_renewals(client: SyncClient) -> None:
+    with client.lock("door", ttl_s=600) as lock, client.lease(600) as lease:
+        assert not lock.lost.is_set()
+        with client.doc("notes").edit(), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(client._thread._loop, "time", lambda: time.monotonic() + 600)
+            assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)
 
 
 TYPED = """

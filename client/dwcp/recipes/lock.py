@@ -12,7 +12,7 @@ from dwcp import errors
 from dwcp._arguments import checked
 from dwcp._client.calls import Calls, driver_of
 from dwcp.keys import as_bytes
-from dwcp.lease import LeaseKeeper
+from dwcp.lease import LeaseKeeper, LostSignal
 from dwcp.recipes import lock_queue
 from dwcp.results import Header
 from dwcp.txn import Condition
@@ -75,7 +75,7 @@ class Lock:
             raise ValueError("a lock or election needs a name that is not empty")
         self.token = 0
         self.key = b""
-        self.lost = asyncio.Event()
+        self.lost = LostSignal()
         self._calls, self._store = calls, _RetryingStore(calls)
         self._name, self._value, self._ttl_s = name, value, ttl_s
         self._label = repr(name.decode(errors="backslashreplace"))
