@@ -11,11 +11,16 @@ import psutil
 POLL_S: Final = 0.02
 
 
-async def end_with_children(pid: int, grace_s: float) -> None:
-    """End a process and its descendants. A process group would cut them off from the terminal."""
-    family: set[psutil.Process] = set()
+def family_of(pid: int) -> set[psutil.Process]:
+    """A process and its descendants. A process group would cut them off from the terminal."""
     with suppress(psutil.Error):
-        family = _running({psutil.Process(pid)})
+        return _running({psutil.Process(pid)})
+    return set()
+
+
+async def end_with_children(processes: set[psutil.Process], grace_s: float) -> None:
+    """End these processes and their descendants."""
+    family = _running(processes)
     for process in family:
         with suppress(psutil.Error):
             process.terminate()

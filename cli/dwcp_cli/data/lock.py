@@ -7,7 +7,7 @@ import math
 import os
 import signal
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -17,6 +17,9 @@ from dwcp.lease import SAFE_SHARE
 from dwcp.recipes.lock import TTL_S, Lock
 from dwcp_cli.common.output import serialize
 from dwcp_cli.data.keys import Source, options, with_client
+
+if TYPE_CHECKING:
+    import psutil
 
 EXIT_NOT_ACQUIRED: Final = 6
 EXIT_LOST: Final = 7
@@ -100,6 +103,8 @@ class _Holder:
         self._lock, self._command, self._output, self._grace_s = wanted, command, output, grace_s
         self._process: asyncio.subprocess.Process | None = None
         self._signal = 0
+        self._to_end: set[psutil.Process] = set()
+        """The processes that must not outlast the command."""
 
     async def run(self) -> int:
         """Return the exit code. Raises LockLost."""
@@ -117,6 +122,11 @@ class _Holder:
         if self._process is None:
             work.cancel()
         elif not (number == signal.SIGINT and _is_in_foreground()):
+            from dwcp_cli.common.process_tree import family_of
+
+            # A shell ends at once, and its children would go on without the lock.
+            if self._process.returncode is None:
+                self._to_end |= family_of(self._process.pid)
             with suppress(ProcessLookupError):
                 self._process.send_signal(number)
 
@@ -133,7 +143,7 @@ class _Holder:
             raise errors.LockLost
 
     async def _run_command(self, environment: dict[str, str]) -> int:
-        from dwcp_cli.common.process_tree import end_with_children  # psutil is slow to load
+        from dwcp_cli.common.process_tree import end_with_children, family_of  # slow to load
 
         try:
             process = await asyncio.create_subprocess_exec(*self._command, env=environment)
@@ -145,7 +155,8 @@ class _Holder:
         await asyncio.wait((ended, lost), return_when=asyncio.FIRST_COMPLETED)
         lost.cancel()
         if not ended.done():
-            await end_with_children(process.pid, self._grace_s)
+            self._to_end |= family_of(process.pid)
+        await end_with_children(self._to_end, self._grace_s)
         code = await ended
         if self._lock.lost.is_set():
             raise errors.LockLost

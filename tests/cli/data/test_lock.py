@@ -56,6 +56,12 @@ async def line_of(process: Process) -> str:
     return (await process.stdout.readline()).decode().strip()
 
 
+def has_ended(process: psutil.Process) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
 async def test_it_holds_the_lock_until_it_is_stopped(start: Start, client: Client) -> None:
     holder = await start()
     key = await line_of(holder)
@@ -93,10 +99,13 @@ async def test_a_lost_lock_ends_the_command_and_its_children(start: Start, clien
     await client.delete(prefix="door/")
     assert b"the lock 'door' was lost" in (await holder.communicate())[1]
     assert holder.returncode == 7
+    await until(lambda: has_ended(child), what="the child has ended")
 
-    def has_ended() -> bool:
-        with suppress(psutil.NoSuchProcess):
-            return child.status() == psutil.STATUS_ZOMBIE
-        return True
 
-    await until(has_ended, what="the child has ended")
+async def test_a_signal_leaves_no_child_of_the_command_without_the_lock(start: Start) -> None:
+    holder = await start("--", "sh", "-c", "sleep 20 & echo $!; wait")
+    child = psutil.Process(int(await line_of(holder)))
+    holder.terminate()
+    await until(lambda: holder.returncode is not None, what="the lock is released")
+    assert has_ended(child)
+    assert holder.returncode == 128 + signal.SIGTERM
