@@ -215,14 +215,12 @@ class Stream:
             self._keep(response)
         if now_s - self._progress_sent_s >= PROGRESS_S:
             self._progress_sent_s = now_s
-            self.progress_wanted = dict.fromkeys(self.subscribers)
+            busy = set(notified)
+            self.progress_wanted |= {one: None for one in self.subscribers if one not in busy}
         if self.progress_wanted:
             progress_wanted, self.progress_wanted = self.progress_wanted, {}
-            for subscriber in notified:
-                progress_wanted.pop(subscriber, None)
-            for (
-                subscriber
-            ) in progress_wanted:  # a watch that starts in the future needs no earlier events
+            for subscriber in progress_wanted:
+                # a watch that starts in the future needs no earlier events
                 subscriber.take(WatchResponse(max(response.revision, subscriber.position), ()))
         return notified
 
@@ -289,12 +287,22 @@ class Streams:
             stream.paused = False
             self._core.pause(stream.number, paused=False)
 
-    def request_progress(self, subscriber: Subscriber, now_s: float) -> None:
-        """Request an immediate progress notification."""
+    def request_progress(self, subscriber: Subscriber, now_s: float) -> bool:
+        """Request a progress notification. If False, call `send_progress_requests` a bit later."""
         stream = self._stream_of.get(subscriber)
-        if stream is not None:
-            stream.progress_wanted[subscriber] = None
-            if now_s - stream.progress_requested_s >= PROGRESS_REQUEST_S:
+        if stream is None:
+            return True
+        stream.progress_wanted[subscriber] = None
+        if now_s - stream.progress_requested_s < PROGRESS_REQUEST_S:
+            return False
+        stream.progress_requested_s = now_s
+        self._core.request_progress(stream.number)
+        return True
+
+    def send_progress_requests(self, now_s: float) -> None:
+        """Send the requests that were held back, unless they have been answered meanwhile."""
+        for stream in self._streams.values():
+            if stream.progress_wanted:
                 stream.progress_requested_s = now_s
                 self._core.request_progress(stream.number)
 

@@ -212,3 +212,26 @@ def test_the_subscriber_index_agrees_with_a_linear_search(
         index.remove(listener)
     assert not len(index)
     assert not index._by_prefix
+
+
+async def test_each_progress_request_is_answered(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)
+    async with client.watch("k", progress=True) as watch:
+        for _ in range(5):  # each comes right after the answer to the one before
+            watch.request_progress()
+            assert await watch.poll(20_000) is not None
+
+
+def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
+    responses: list[WatchResponse] = []
+
+    class Consumer:
+        interest, position, take = Interest(b"k", b""), 1, responses.append
+
+    stream, consumer = broadcast.Stream(1, Consumer.interest, 1), Consumer()
+    stream.join(consumer)
+    stream.progress_wanted[consumer] = None
+    stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)
+    assert [(one.revision, len(one.events)) for one in responses] == [(2, 1), (2, 0)]
