@@ -60,3 +60,12 @@ async def test_the_error_names_the_parameter_and_both_types(client: Client) -> N
         assert str(error.value) == message
     await client.put(bytearray(b"k"), memoryview(b"v"))
     assert (await client.get("k")).value == b"v"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("in_flight_max", 0), ("window", 65), ("retry_ms", 9000), ("read_ms", -1)],
+)
+def test_a_limit_out_of_range_is_named(name: str, value: int) -> None:
+    with pytest.raises(ValueError, match=f"{name} must be .*, not {value}"):
+        dwcp.Limits(**{name: value})

@@ -80,11 +80,18 @@ class Limits(Struct, frozen=True):
         for name in self.__struct_fields__:
             if type(value := getattr(self, name)) is not int:
                 raise TypeError(f"Limits(): {name} must be int, not {type(value).__name__}")
-        assert self.in_flight_max >= 1, "nothing could be sent"
-        assert 1 <= self.window <= REPLICA_WINDOW, "replicas would refuse what is sent"
-        assert 1 <= self.envelope_operations_max <= MAX_ENVELOPE_OPERATIONS
-        assert 1 <= self.envelope_bytes_max <= GROUP_BYTES_MAX
-        assert 1 <= self.retry_ms <= self.retry_ms_max
+        ranges = {
+            "in_flight_max": (1, None),
+            "window": (1, REPLICA_WINDOW),
+            "envelope_operations_max": (1, MAX_ENVELOPE_OPERATIONS),
+            "envelope_bytes_max": (1, GROUP_BYTES_MAX),
+            "retry_ms": (1, self.retry_ms_max),
+        }
+        for name in self.__struct_fields__:
+            value, (least, most) = getattr(self, name), ranges.get(name, (0, None))
+            if value < least or (most is not None and value > most):
+                allowed = f"at least {least}" if most is None else f"from {least} to {most}"
+                raise ValueError(f"Limits(): {name} must be {allowed}, not {value}")
 
 
 class Group(Struct, frozen=True):
