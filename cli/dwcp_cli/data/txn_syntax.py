@@ -80,7 +80,7 @@ def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -
 
 
 def _condition(line: str) -> Compare:
-    if line.split(maxsplit=1)[0] in _REQUESTS:
+    if re.split(r"\s", line, maxsplit=1)[0] in _REQUESTS:
         raise click.UsageError("conditions come first: put an empty line before the requests")
     match = _CONDITION.fullmatch(line)
     if match is None or len(operands := _words(match[4])) != 1:
