@@ -13,6 +13,8 @@ from dwcp._arguments import checked
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents
+from dwcp.wire.codes import Code
+from dwcp.wire.documents.gossip import MAY_NOT_READ
 from dwcp.wire.documents.operations import Kind
 
 
@@ -252,6 +254,7 @@ class Doc:
             timeout_ms: How long to wait, in milliseconds.
 
         Raises:
+            Refused: If this client may not read the document.
             TimedOut: If that does not happen in time. Syncing continues.
 
         Example:
@@ -260,6 +263,7 @@ class Doc:
             >>> doc.view()
             {}
         """
+        self._owner.ask_again(self.name)
         await self._until(self._is_synced, timeout_ms, "members show the same version")
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
@@ -324,6 +328,9 @@ class Doc:
             self._owner.unlisten(self.name, event)
 
     def _is_synced(self) -> bool:
+        if self._owner.is_forbidden(self.name):
+            message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
+            raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
         # With f+1, one is honest: f liars cannot make a stale copy look current.
         return self._owner.count_in_sync(self.name) > self._owner.f
 
@@ -335,9 +342,10 @@ class Doc:
                     event.clear()
                     await event.wait()
         except TimeoutError:
+            kept = ". The edits are kept and will be sent again" if self.status == "local" else ""
             raise errors.TimedOut(
                 f"not within {timeout_ms / 1000:g} s: {self._owner.f + 1} {what} "
-                f"({self._owner.describe_connections()}). The edits are kept and will be sent again"
+                f"({self._owner.describe_connections()}){kept}"
             ) from None
         finally:
             self._owner.unlisten(self.name, event)

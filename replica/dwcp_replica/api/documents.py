@@ -28,6 +28,7 @@ from aiohttp import WSCloseCode, web
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import (
+    MAY_NOT_READ,
     Claim,
     ClientGossip,
     Denied,
@@ -192,7 +193,7 @@ class DocumentsHandler:
             return message
         name = message.document
         if not documents.allows(client, name, write=False):
-            return self._deny(outlet, name, "permission", "this client may not read the document")
+            return self._deny(outlet, name, "permission", MAY_NOT_READ)
         match message:
             case Open():
                 if len(opened) >= OPENED_MAX:
@@ -348,7 +349,7 @@ class DocumentsHandler:
         if documents is None:
             return self._not_running()
         if not documents.allows(client, name, write=False):
-            return self._problems.json(403, "permission", "this client may not read the document")
+            return self._problems.json(403, "permission", MAY_NOT_READ)
         return documents, client
 
     def _client(self, request: web.Request, name: str) -> bytes | web.Response:

@@ -72,6 +72,9 @@ async def test_members_list_what_the_client_may_read(
             await until(lambda m=one: all(n in m.member.store for n in names), what="documents")
             await until(lambda m=one: not m.allows(bob.public_key, "b", write=False), what="rights")
 
+        with pytest.raises(errors.Refused, match="may not read the document 'b'"):
+            await bob.doc("b").synced()
+
         async def repeat(client: bytes, query: ListQuery) -> bytes:
             page = NamesPage(("invented", "invented"), 0, b"")
             sig = members[0].member.signer.sign(
@@ -88,6 +91,13 @@ async def test_members_list_what_the_client_may_read(
         assert (second.names, second.more) == (names[2:3], False)
         with pytest.raises(errors.Refused, match="1 to 1000"):
             await ann.list_documents(limit=0)
+
+        everything = Access(grants=(Grant(b"documents/", b"documents0", read=True),))
+        await ann.set_access(bob.public_key, everything)
+        for one in members.values():
+            await until(lambda m=one: m.allows(bob.public_key, "b", write=False), what="rights")
+        await bob.doc("b").synced()
+        assert bob.doc("b").heads
 
         monkeypatch.setattr(members[1], "names", repeat)  # signed with another member's key
         async with here.client(0, None, 0, 1) as narrow:

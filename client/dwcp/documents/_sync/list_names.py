@@ -1,4 +1,7 @@
-"""Lists documents. A name counts if f+1 members sign it, so a liar can neither add nor hide one."""
+"""Lists documents. A name counts if f+1 members sign it, so a liar cannot add one.
+
+It can hide one only while an honest member lags behind, and another answers too late.
+"""
 
 from __future__ import annotations
 

@@ -34,6 +34,7 @@ from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.strategies import StrategyFollower
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
+    MAY_NOT_READ,
     Claim,
     Denied,
     ImagePart,
@@ -72,6 +73,8 @@ class Documents:
         self._wakeup = asyncio.Event()
         self.denied: Counter[str] = Counter()
         self.last_denial = ""
+        self._refusing: dict[str, set[int]] = {}
+        """For open documents, the members that say that this client may not read them."""
         self.log_route = LogRoute()
         self.by_log = self.by_gossip = 0
         """The numbers of operations that the log confirmed, and of edits gossiped instead."""
@@ -195,6 +198,16 @@ class Documents:
                 has_image = exchange.state.their_compactions <= document.compactions
                 count += has_image or name in self._cut_off
         return count
+
+    def is_forbidden(self, name: str) -> bool:
+        """True if all but f members refuse to show a document. Fewer may lie, or lag behind."""
+        members = self._hooks.checker.current
+        return len(self._refusing.get(name, set()).intersection(members)) >= len(members) - self.f
+
+    def ask_again(self, name: str) -> None:
+        """Ask the members that refused to show a document: the rights may have changed."""
+        for member in self._refusing.pop(name, set()).intersection(self.connected_members()):
+            self._begin_sync(member, name)
 
     def describe_connections(self) -> str:
         """Describe which members are connected."""
@@ -404,7 +417,10 @@ class Documents:
                 self._on_receipt(message)
             case ImagePart():
                 self._fetcher.take(member, message)
-            case Denied(_, reason, text):
+            case Denied(name, reason, text):
+                if text == MAY_NOT_READ and name in self._open:
+                    self._refusing.setdefault(name, set()).add(member)
+                    self._changed(name)
                 # A liar could invent any number of reasons.
                 self.denied[reason if len(self.denied) < REASONS_MAX else "other"] += 1
                 self.last_denial = text

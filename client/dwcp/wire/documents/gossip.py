@@ -40,6 +40,7 @@ VERSIONS_MAX: Final = 2048
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 IMAGE_BYTES_MAX: Final = 268_435_456
+MAY_NOT_READ: Final = "this client may not read the document"
 
 AnyName = Annotated[str, Meta(max_length=256)]
 Part = Annotated[int, Meta(ge=0, lt=PARTS)]
