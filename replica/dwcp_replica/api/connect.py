@@ -72,6 +72,10 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
     return answer.client
 
 
+def _notice(service: ClientService) -> EpochNotice:
+    return EpochNotice(service.replies.epoch, service.replies.stamp_ms)
+
+
 async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
     """Authenticate the client and return its key. Raises HelloError."""
     nonce = secrets.token_bytes(NONCE_BYTES)
@@ -186,7 +190,7 @@ class ConnectHandler:
             return response
         socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
         self._sockets.add(socket)
-        serve = partial(self._serve, service, request, socket, service.replies.epoch)
+        serve = partial(self._serve, service, request, socket, _notice(service))
         try:
             traces = self._on_trace is not None
             await serve_client(service, socket, self._metrics, self._limit, serve, traces=traces)
@@ -199,13 +203,13 @@ class ConnectHandler:
         service: ClientService,
         request: web.Request,
         socket: FrameSocket,
-        epoch: int,
+        greeted: EpochNotice,
         client: bytes,
     ) -> None:
         exempt(request)
         answers = _AnswerWriter(socket, partial(self._drop, request))
-        if service.replies.epoch > epoch:  # an epoch began during the handshake
-            answers.put(encode_answer(EpochNotice(service.replies.epoch, service.replies.stamp_ms)))
+        if (notice := _notice(service)) != greeted:  # it was announced during the handshake
+            answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
             try:
                 await socket.serve(partial(self._take, service, client, answers))
