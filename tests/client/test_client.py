@@ -318,7 +318,7 @@ def test_a_client_from_a_directory_knows_the_members(tmp_path: Path) -> None:
 
 
 def test_a_directory_without_a_cluster_says_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(errors.BadCluster, match=r"dwcp up --data"):
+    with pytest.raises(errors.BadCluster, match=r"dwcp up --create --data"):
         Client.from_directory(tmp_path / "nothing")
     path = directory(tmp_path, Members())
     (path / "genesis.msgpack").write_bytes(b"rubbish")

@@ -31,4 +31,4 @@ def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Pa
     "command", ["admin refresh", "admin anchor", "admin verify-chain", "links"]
 )
 def test_without_a_cluster_the_exit_code_is_3(cluster: Local, command: str) -> None:
-    assert "name its directory with --data" in cluster.refused(command, code=3)
+    assert "create one with `dwcp up --create --data" in cluster.refused(command, code=3)

@@ -35,7 +35,7 @@ PATIENCE_MS = PATIENCE_TIMEOUTS * 400
         (0, 10**9, None, None, None),
         (0, 10**9, None, 10**9, None),
         (0, 0, PATIENCE_MS, 0, None),
-        (0, 0, PATIENCE_MS + 1, 0, "without a view that works for 1.2 s"),
+        (0, 0, PATIENCE_MS + 1, 0, "without a leader that works for 1.2 s"),
         (1, 100, None, None, None),
         (1, PATIENCE_MS + 1000, None, 10, None),
         (1, PATIENCE_MS + 1000, None, 10**9, "1 requests wait, and none was final for 2.2 s"),
