@@ -67,7 +67,8 @@ async def compressed(message: bytes, port: Accepted) -> bytes:
     """Compress a framed message in slices, so that other connections get their turns."""
     if len(message) == PREFIX.size:
         return message
-    compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP), []
+    compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP)
+    parts: list[bytes] = []
     for at in range(PREFIX.size, len(message), _SLICE_BYTES):
         if parts:
             await asyncio.sleep(0)
