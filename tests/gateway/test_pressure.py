@@ -6,11 +6,14 @@ import asyncio
 import gzip
 import json
 import struct
+import sys
+import zlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from time import thread_time
+from typing import Any
 
 import aiohttp
 import grpc
@@ -18,7 +21,8 @@ import pytest
 
 from dwcp import Code
 from dwcp_gateway import health
-from dwcp_gateway.grpc import http2
+from dwcp_gateway.grpc import http2, rpc
+from dwcp_gateway.grpc.framing import framed
 from dwcp_gateway.grpc.http2 import frame
 from dwcp_gateway.json_mapping import BadMessageError, decode_json, message_of
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -178,6 +182,70 @@ async def test_a_client_that_does_not_read_is_disconnected(
         await until(
             lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
         )
+
+
+async def open_watches(client: RawClient, count: int, encoding: str) -> None:
+    """Watch one key on many streams, with windows that never close."""
+    request = framed(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
+    client.send(frame(http2.SETTINGS, 0, 0, window(2**30)))
+    client.send(frame(http2.WINDOW_UPDATE, 0, 0, (2**30).to_bytes(4)))
+    for number in range(1, 2 * count, 2):
+        block = client.headers(WATCH, **{"grpc-encoding": encoding})
+        client.send(frame(http2.HEADERS, http2.END_HEADERS, number, block))
+        client.send(frame(http2.DATA, 0, number, request))
+    await read_data(client, count)
+
+
+async def read_data(client: RawClient, count: int) -> None:
+    while count:
+        count -= (await client.frame())[0] == http2.DATA
+
+
+@pytest.mark.parametrize("encoding", ["identity", "gzip"])
+async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
+    monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
+    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=3_000_000))
+    queued, answer = [], http2.Connection.answer
+
+    def count(connection: Any, stream: Any, head: bytes, data: bytes, tail: bytes) -> None:
+        queued.append(len(data))
+        answer(connection, stream, head, data, tail)
+
+    monkeypatch.setattr(http2.Connection, "answer", count)
+    async with running() as gateway, raw_client(gateway) as client:
+        await open_watches(client, 100, encoding)
+        await gateway.client.put(b"k", bytes(500_000))
+        name, reason = "dwcp_gateway_connections_evicted_total", {"reason": "too-much-memory"}
+        await until(
+            lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
+        )
+    assert sum(queued) < 25_000_000
+
+
+async def test_answers_are_compressed_in_turns_and_then_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, turn_s=1e-6))
+    loop, compressobj = asyncio.get_running_loop(), zlib.compressobj
+    answers: list[Any] = []
+    at_once, peaks = [], []
+
+    def compressor(*arguments: Any, **keywords: Any) -> Any:
+        at_once.append(None)
+        peaks.append(len(at_once))
+        loop.call_soon(at_once.clear)
+        return compressobj(*arguments, **keywords)
+
+    monkeypatch.setattr(zlib, "compressobj", compressor)
+    monkeypatch.setattr(rpc, "framed", lambda one: answers.append(one) or framed(one))  # type: ignore[func-returns-value]
+    async with running() as gateway, raw_client(gateway) as client:
+        await open_watches(client, 20, "gzip")
+        await gateway.client.put(b"k", bytes(20_000))
+        await read_data(client, 20)
+        assert max(peaks) < 5
+        answers.append(pb.WatchResponse())  # only the list refers to this one
+        assert len(set(map(sys.getrefcount, answers[-21:]))) == 1
 
 
 async def require_users(gateway: Running) -> None:

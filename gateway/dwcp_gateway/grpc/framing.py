@@ -24,6 +24,7 @@ ANSWER_BYTES_MAX: Final = 2**31 - 1
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _SLICE_BYTES: Final = 64 * 1024
 """Compressing this much takes about a millisecond."""
+_COMPRESSOR_BYTES: Final = 256 * 1024
 _UNIT_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
 
@@ -67,17 +68,24 @@ async def compressed(message: bytes, port: Accepted) -> bytes:
     """Compress a framed message in slices, so that other connections get their turns."""
     if len(message) == PREFIX.size:
         return message
-    compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP)
-    parts: list[bytes] = []
+    await port.turn(min(len(message), _SLICE_BYTES))
+    began_s = port.clock()
+    compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP), list[bytes]()
     for at in range(PREFIX.size, len(message), _SLICE_BYTES):
         if parts:
+            port.charge(port.clock() - began_s)
             await asyncio.sleep(0)
             await port.turn(_SLICE_BYTES)
-        began_s = port.clock()
+            began_s = port.clock()
         parts.append(compressor.compress(message[at : at + _SLICE_BYTES]))
-        port.charge(port.clock() - began_s)
     data = b"".join((*parts, compressor.flush()))
+    port.charge(port.clock() - began_s)
     return PREFIX.pack(1, len(data)) + data
+
+
+def compression_bytes(message: bytes) -> int:
+    """About the memory that `compressed` holds while it waits for its turns."""
+    return len(message) + (_COMPRESSOR_BYTES if len(message) > _SLICE_BYTES else 0)
 
 
 def plain_size(data: bytes, bytes_max: int) -> int:

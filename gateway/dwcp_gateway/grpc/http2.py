@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final, Protocol, cast
 
@@ -350,6 +351,18 @@ class Connection(asyncio.Protocol):
         stream.reserve(size_bytes)
         self._report()
         return True
+
+    @contextmanager
+    def holding(self, size_bytes: int) -> Iterator[None]:
+        """Count the memory of an answer that is not queued yet, like that of an unsent one."""
+        size_bytes = min(size_bytes, ANSWER_BYTES_MAX)
+        self._answers_bytes += size_bytes
+        try:
+            self._report()
+            yield
+        finally:
+            self._answers_bytes -= size_bytes
+            self._report()
 
     def hold(self, size_bytes: int) -> None:
         """Called with the memory that the connection holds, whenever it may have changed."""

@@ -35,6 +35,7 @@ from dwcp_gateway.grpc.framing import (
     PREFIX,
     check_encoding,
     compressed,
+    compression_bytes,
     decompressed,
     framed,
     message_end,
@@ -65,6 +66,8 @@ _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 
 _CALL_BYTES: Final = 8192
 """About the memory of the tasks and queues of a call that streams."""
+_LARGE_BYTES: Final = 48 * 1024
+"""More than a part of a snapshot, whose stream must wait so that it can be cancelled."""
 _TASK_S: Final = 0.0001
 """About the processor time for a call's task, or for one message of a stream."""
 
@@ -190,8 +193,7 @@ class RpcServer:
         async with aclosing(answers):
             async for answer in answers:
                 await _send(stream, answer, b"")
-                if stream.is_full:
-                    await stream.wait_for_room()
+                del answer  # or each idle stream would keep its last one
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
 
 
@@ -383,11 +385,21 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
 
 
 async def _send(stream: Stream, answer: Message, trailers: bytes) -> None:
-    """Send an answer, compressed if the request was."""
-    head, message = _HEAD, framed(answer)
-    if _uses_gzip(stream):
-        head, message = _GZIP_HEAD, await compressed(message, _port(stream))
-    stream.answer(b"" if stream.begun else head, message, trailers)
+    """Send an answer, compressed if the request was. Without trailers, wait for room for more."""
+    connection, message = stream.connection, framed(answer)
+    # One event wakes thousands of streams at once. They all run before the port can cancel them.
+    if len(message) > _LARGE_BYTES and connection.transport.is_closing():
+        return
+    if not _uses_gzip(stream):
+        stream.answer(b"" if stream.begun else _HEAD, message, trailers)
+        if not trailers and stream.is_full:
+            await stream.wait_for_room()
+        return
+    with connection.holding(compression_bytes(message)):
+        message = await compressed(message, _port(stream))
+        stream.answer(b"" if stream.begun else _GZIP_HEAD, message, trailers)
+        if not trailers:
+            await stream.wait_for_room()
 
 
 def _refuse(stream: Stream, code: int, message: str) -> None:

@@ -143,6 +143,7 @@ class JsonServer:
                 await response.write(_result(first))
                 async for line in _lines(answers):
                     await response.write(line)
+                    del line
             await response.write_eof()
         return response
 
@@ -156,6 +157,7 @@ class JsonServer:
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
             async for line in _lines(answers):
                 await socket.send_str(line.decode())
+                del line
         await socket.close()
         return socket
 
@@ -286,6 +288,7 @@ async def _lines(answers: AsyncGenerator[Message, None]) -> AsyncIterator[bytes]
     try:
         async for answer in answers:
             yield _result(answer)
+            del answer  # or each idle stream would keep its last one
     except Exception as error:
         failure = code_of(error)
         if failure is None:

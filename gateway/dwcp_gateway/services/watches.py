@@ -68,6 +68,7 @@ async def watch(
         while True:
             for response in await stream.next():
                 yield response
+                del response  # or each idle stream would keep its own copy of the last event
     finally:
         await stream.close()
 
