@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from heapq import heapify, heappop
 from itertools import islice
 from typing import Annotated, Final
 
@@ -28,8 +29,11 @@ class ListQuery(Struct, frozen=True):
         self, names: Iterable[str], readable: Callable[[str], bool] = lambda _: True
     ) -> tuple[str, ...]:
         """The names that answer this query, and one more if there is another page."""
-        matching = sorted({n for n in names if n > self.after and n.startswith(self.prefix)})
-        return tuple(islice(filter(readable, matching), self.limit + 1))
+        matching = list({n for n in names if n > self.after and n.startswith(self.prefix)})
+        # Sorting all names would hold the interpreter lock, and so delay the member's votes.
+        heapify(matching)
+        in_order = (heappop(matching) for _ in range(len(matching)))
+        return tuple(islice(filter(readable, in_order), self.limit + 1))
 
 
 class NamesPage(Struct, frozen=True, array_like=True):
