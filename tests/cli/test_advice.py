@@ -326,6 +326,11 @@ def test_the_default_directory_needs_no_option_to_be_created(data: tuple[str, ..
     assert "create a cluster with 4 members" in run("up", *data, "--dry-run").output
 
 
+def test_no_new_cluster_is_offered_inside_a_clients_directory() -> None:
+    Path("genesis.msgpack").touch()
+    assert run("get", "a").stderr.endswith("Name it with `--data .`\n")
+
+
 def test_a_directory_with_other_files_is_not_offered_for_a_new_cluster() -> None:
     Path("holiday.jpg").touch()
     assert "dwcp up" not in run("get", "a", "--data", ".").output

@@ -52,7 +52,11 @@ def add(
     data_dir: Path,
     timeout_s: float,
 ) -> None:
-    """Add a client. Without --read, --write and --admin, it may do everything."""
+    """Add a client. Without --read, --write and --admin, it may do everything.
+
+    Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
+    and conditional updates need both.
+    """
     from dwcp_operator.local.changes import add_client
 
     rights = {"read": list(read), "write": list(write), "admin": admin}

@@ -19,7 +19,7 @@ from dwcp.client import Client, client_of
 from dwcp.keys import prefix_end
 from dwcp.results import Header
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import KeyValue
+from dwcp.wire.operations import Grant, KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, stacked, timeout_option
@@ -31,6 +31,7 @@ EXIT_HELP: Final = (
     "sent; 5 unknown whether it was executed."
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
+GRANTS_SHOWN_MAX: Final = 5
 
 _T = TypeVar("_T")
 
@@ -237,6 +238,8 @@ def with_client(
             except errors.Refused as error:
                 if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
                     await _name_the_revisions(client, error)
+                elif str(error) == "etcdserver: permission denied":
+                    await _name_the_rights(client, error)
                 raise
             finally:
                 for name, lie in client.liars.items():
@@ -263,6 +266,32 @@ async def _name_the_revisions(client: Client, error: errors.Refused) -> None:
         store = await client.store_status()
         oldest, newest = max(1, store.status.compact_revision), store.header.revision
         error.args = (f"{error}. The store has the revisions {oldest} to {newest}",)
+
+
+async def _name_the_rights(client: Client, error: errors.Refused) -> None:
+    with suppress(errors.DWCPError):
+        if (access := await client.access(client.public_key)) is not None:
+            readable = _keys_text([grant for grant in access.grants if grant.read])
+            writable = _keys_text([grant for grant in access.grants if grant.write])
+            role = "is an admin" if access.admin else "is not an admin"
+            error.args = (
+                f"{error}. This client {role}, may read {readable}, and may write {writable}",
+            )
+
+
+def _keys_text(grants: list[Grant]) -> str:
+    def one(grant: Grant) -> str:
+        key, end = (repr(data.decode(errors="replace")) for data in (grant.key, grant.range_end))
+        if grant.range_end == b"\0":
+            return "all keys" if grant.key <= b"\0" else f"all keys from {key} on"
+        if not grant.range_end:
+            return f"the key {key}"
+        return (
+            f"the prefix {key}" if grant.range_end == prefix_end(grant.key) else f"{key} to {end}"
+        )
+
+    more = ["more"] if len(grants) > GRANTS_SHOWN_MAX else []
+    return " and ".join([*map(one, grants[:GRANTS_SHOWN_MAX]), *more]) or "nothing"
 
 
 @contextmanager

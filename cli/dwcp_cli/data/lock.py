@@ -69,7 +69,10 @@ def lock(
 ) -> None:
     """Wait for the lock NAME, and hold it while COMMAND runs.
 
+    Put -- before COMMAND. It runs without a shell: for pipes or variables, use sh -c '...'.
     Without COMMAND, print the lock's key and hold the lock until Ctrl-C.
+
+    The client must be allowed to read and write the keys that start with NAME/.
 
     COMMAND gets the fencing token in DWCP_LOCK_TOKEN and the key in DWCP_LOCK_KEY, and also under
     etcdctl's names ETCD_LOCK_REV and ETCD_LOCK_KEY. If the lock is lost, COMMAND and its child

@@ -103,7 +103,12 @@ def _request(line: str) -> TxnOperation:
     name, *words = _words(line)
     if name not in _REQUESTS:
         raise click.UsageError(f"{name!r} is not a request: use put, get or del")
-    with _REQUESTS[name].make_context(name, words, help_option_names=[]) as context:
+    with _REQUESTS[name].make_context(
+        name, words, help_option_names=[], allow_extra_args=True
+    ) as context:
+        if context.args:
+            problem = f"extra argument {context.args[0]!r}: quote a key or value that has spaces"
+            raise click.UsageError(problem)
         request: TxnOperation = _REQUESTS[name].invoke(context)
     return request
 

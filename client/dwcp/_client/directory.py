@@ -52,6 +52,8 @@ def no_cluster(directory: Path) -> str:
         advice = "these are a client's files. This command needs the cluster's own directory"
     elif names or directory.is_file():
         advice = "name the right directory"
+    elif directory == Path(".dwcp") and Path(GENESIS_FILE).exists():
+        advice = "the cluster's files are in the current directory. Name it with `--data .`"
     else:
         options = "" if directory == Path(".dwcp") else f" --create {data_flag(directory)}"
         advice = f"create one with `dwcp up{options}`, or name the right directory"

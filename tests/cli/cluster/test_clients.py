@@ -6,9 +6,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from dwcp import Client, errors
 from dwcp.wire.epoch_chain import read_records
+from dwcp_cli.group import dwcp
 from support.cli.local import MANIFEST, Local
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -47,6 +49,8 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
     client("export", "web", str(first))
     assert write(first, "web/a") == "written"
     assert "permission denied" in write(first, "other")
+    refused = CliRunner().invoke(dwcp, ["get", "web/a", "--data", str(first)])
+    assert "not an admin, may read nothing, and may write the prefix 'web/'" in refused.stderr
 
     client("rotate-key", "web")
     client("export", "web", str(second))

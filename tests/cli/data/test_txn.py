@@ -59,7 +59,7 @@ def test_every_kind_of_line_is_read() -> None:
         ('\nmod("a") = 1', "line 2: an empty line has ended the conditions"),
         ("\nset a b", "use put, get or del"),
         ("\nput a", "Missing argument 'VALUE'"),
-        ("\nput a two words", "extra argument"),
+        ("\nput a two words", "extra argument 'words': quote"),
         ('\nput a "b', "quote is not closed"),
         ('\nput a "\\d"', "not an escape"),
         ('\nput a "\\ud800"', "not an escape"),
