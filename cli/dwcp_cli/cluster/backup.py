@@ -181,14 +181,14 @@ def create(
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
     while True:
-        code = 0
+        code, attempt = 0, None
         try:
             with TemporaryDirectory() as scratch:
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            code = EXIT_NO_CLUSTER if isinstance(error, BadCluster) else EXIT_REFUSED
-            code = EXIT_NO_ANSWER if isinstance(error, NotTakenError) else code
+            code = EXIT_NO_CLUSTER if attempt is None else EXIT_NO_ANSWER
+            code = EXIT_REFUSED if isinstance(error, BackupError | OSError) else code
             row = {"error": explain(error)[:3000]}
             print_error(error)
         else:
