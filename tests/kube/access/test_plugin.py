@@ -140,7 +140,7 @@ def test_the_console_needs_its_key_and_shows_the_members(admin: User, cluster: C
 def test_top_shows_the_speed_and_events(admin: User, cluster: Cluster) -> None:
     screen, terminal = os.openpty()
     admin.environment |= {"TERM": "xterm", "COLUMNS": "160", "LINES": "50"}
-    shown, wanted = bytearray(), (b"demo-3", b"a commit takes", b"Hand over", b"Z ")
+    shown, wanted = bytearray(), (b"demo-3", b"for a commit", b"Hand over", b"Z ")
 
     def missing() -> str:
         while select.select([screen], [], [], 0)[0]:
