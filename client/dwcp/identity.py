@@ -72,7 +72,7 @@ class Ed25519Signer:
         try:
             text = Path(path).read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
-            raise KeyFileError(f"no key file at {path}: was the cluster created here?") from None
+            raise KeyFileError(f"no key file at {path}: name a directory that has it") from None
         try:
             seed = bytes.fromhex(text)
         except ValueError:

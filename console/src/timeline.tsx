@@ -15,7 +15,7 @@ export function Timeline({ events, nowMs }: { events: ClusterEvent[]; nowMs: num
   const shown = all ? newest : newest.filter((event, at) => event.kind !== "leader" || newest[at - 1]?.kind !== "leader").slice(0, EVENTS_SHORT);
   return (
     <Panel title="Timeline" class="timeline" aside={<span>newest first</span>}>
-      {events.length === 0 && <p class="empty">Nothing has happened since this console began.</p>}
+      {events.length === 0 && <p class="empty">No events since this console began.</p>}
       <ol>
         {shown.map(({ atMs, kind, text }, at) => (
           <li key={newest.length - at} class={kind}>

@@ -93,7 +93,7 @@ class Lock:
 
     async def __aenter__(self) -> Self:
         if self._is_entered:
-            raise RuntimeError(f"{self._label} is in use: get a new object for each `async with`")
+            raise RuntimeError(f"{self._label} is in use: get a new object for each block")
         self._is_entered = True
         self._lease = LeaseKeeper(self._calls, self._ttl_s, self.lost)
         try:
@@ -118,7 +118,7 @@ class Lock:
 
     def _held(self) -> KeyValue:
         if self._own is None:
-            raise RuntimeError(f"{self._label} has not been acquired: use it in `async with`")
+            raise RuntimeError(f"{self._label} has not been acquired: enter its block first")
         return self._own
 
     async def _acquire(self) -> bool:

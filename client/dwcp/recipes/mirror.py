@@ -90,7 +90,7 @@ class Mirror:
 
     async def __aenter__(self) -> Self:
         if self._tasks:
-            raise RuntimeError(f"{self._label} is in use: get a new one for each `async with`")
+            raise RuntimeError(f"{self._label} is in use: get a new one for each block")
         while self._watch is None:
             with suppress(errors.Compacted):  # between two pages
                 await self._load()
@@ -326,4 +326,4 @@ class Mirror:
         )
 
     def _not_running(self) -> errors.ClientClosed:
-        return errors.ClientClosed(f"{self._label} is not running: use it inside `async with`")
+        return errors.ClientClosed(f"{self._label} is not running: enter its block first")
