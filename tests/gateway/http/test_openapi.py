@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -76,7 +77,11 @@ def test_answers_match_the_openapi_document(operation: Any, url: str) -> None:
         is_refusal = is_lock and any(words in response.text for words in AS_IN_ETCD)
         is_expected = response.status_code in UNAVAILABLE or is_refusal
         checks = CHECKS[1:] if is_expected else CHECKS
-        case.validate_response(response, checks=checks)
+        is_stream = operation.path == "/v3/maintenance/snapshot"
+        for message in response.content.splitlines() if is_stream else [response.content]:
+            one = copy.copy(response)
+            one.content = message
+            case.validate_response(one, checks=checks)
 
     given(case=operation.as_strategy())(check)()
 
