@@ -109,6 +109,9 @@ class _Round:
             self.draw.choices(steps, (80, 8, 4, 4, 2, 2))[0]()
             if number % 25 == 24:
                 self.recover()
+        for _ in ORDERS * 3:  # orders are rare above, and most are invalid
+            self.learn()
+            self.order()
         for kind in KINDS + FREQUENT:
             for operation in self.values.at_bounds(kind):
                 self.request(operation)
@@ -131,6 +134,7 @@ class _Round:
             "first": (1,),
             "ttl": (1, 5, 60, 3600),
             "client": (*self.clients[1:], "app", "limited"),
+            "member": [member.identity for member in self.genesis.members],
             "members": (self.genesis.members, *self.genesis.members),
             "clients": (self.genesis.clients, *self.genesis.clients),
             "epoch": (record.epoch,),
