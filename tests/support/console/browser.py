@@ -69,7 +69,7 @@ def packages() -> Path:
     wanted = json.loads((SOURCES / "package.json").read_text())["devDependencies"]
     if not all((modules / name).is_dir() for name in wanted):
         command = ["npm", "ci", "--no-audit", "--no-fund"]
-        subprocess.run(command, cwd=SOURCES, check=True, timeout=100)
+        subprocess.run(command, cwd=SOURCES, check=True, timeout=500)
     return modules
 
 
