@@ -138,7 +138,8 @@ class Proxy:
                 break
         if method == "Cluster.MemberList":
             for member in answer.members:  # clients that look for other endpoints must stay here
-                member.clientURLs[:] = [self.address] if member.clientURLs else []
+                is_reached = member.clientURLs or answer.header.member_id == member.ID
+                member.clientURLs[:] = [self.address] if is_reached else []
         return roles.revisions.for_client(answer)
 
     async def keep_alive(

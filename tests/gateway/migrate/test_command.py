@@ -127,6 +127,7 @@ async def steps(directory: Path, source: str) -> None:
         assert (code, answer["kvs"][0]["value"]) == (200, "eA==")
         assert "etcd leads" in await step("roll-back")
         assert await ctl.run("get", "w") == ["w", "x"]
-        assert "run `dwcp migrate cut-over` first" in await step("finish", code=1)
+        advice = f"run `dwcp migrate cut-over --control {control}` first"
+        assert advice in await step("finish", code=1)
         await step("cut-over")
         assert "finished: true" in await step("finish", "-o", "yaml")
