@@ -43,7 +43,7 @@ class Visit:
 
 
 def crawl(page: Page, console: str, *more: str, per_kind: int = 1) -> Iterator[Visit]:
-    """Load each page anew, and yield while it is shown.
+    """Load each page from its address, and yield while it is shown.
 
     Pages with the same name and the same parameters' names are of one kind. `more` are addresses
     that no link leads to.
