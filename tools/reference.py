@@ -35,7 +35,8 @@ ADVICE: Final = {
     failures.DUPLICATE_KEY: "Change each key only once in a transaction.",
     failures.PERMISSION_DENIED: (
         "Check the client's rights in `spec.access`, or the roles of the gateway's user. The "
-        "[leases](../concepts/store.md#leases) of others are refused, too."
+        "[leases](../concepts/store.md#leases) of others are refused, too. The Python client "
+        "and the command line add which right the request needs."
     ),
     failures.LEASE_NOT_FOUND: "The lease may have expired. Grant a new one.",
     failures.NO_SPACE: (

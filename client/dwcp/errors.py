@@ -35,11 +35,14 @@ class NotExecuted(DWCPError):
 
 
 class Refused(NotExecuted):
-    """The cluster refused the operation, which changed nothing; `code` is a gRPC status `Code`."""
+    """The cluster refused the operation, which changed nothing; `code` is a gRPC status `Code`.
 
-    def __init__(self, code: int, message: str) -> None:
-        super().__init__(message)
-        self.code = code
+    `message` is the text without the `explanation` that this client has added.
+    """
+
+    def __init__(self, code: int, message: str, explanation: str = "") -> None:
+        super().__init__(f"{message}: {explanation}" if explanation else message)
+        self.code, self.message = code, message
 
 
 class Compacted(Refused):

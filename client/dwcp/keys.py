@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
 
-from dwcp.wire.operations import MAX_TXN_DEPTH, HistoryRequest, ListRequest, RangeRequest
+from dwcp.wire.operations import (
+    MAX_TXN_DEPTH,
+    DeleteRangeRequest,
+    HistoryRequest,
+    ListRequest,
+    Operation,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
 
 _T = TypeVar("_T")
 _TEXTS: Final = frozenset({"key", "value", "range_end"})
@@ -39,6 +49,27 @@ def interval_read(request: RangeRequest | ListRequest | HistoryRequest) -> tuple
     if isinstance(request, ListRequest):
         return request.prefix or b"\0", prefix_end(request.prefix)
     return request.key, request.range_end if isinstance(request, RangeRequest) else b""
+
+
+def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
+    """The intervals that an operation reads or writes, and whether it writes them."""
+    match operation:
+        case RangeRequest() | ListRequest() | HistoryRequest():
+            yield *interval_read(operation), False
+        case PutRequest():
+            yield operation.key, b"", True
+            if operation.prev_kv:
+                yield operation.key, b"", False
+        case DeleteRangeRequest():
+            yield operation.key, operation.range_end, True
+            if operation.prev_kv:
+                yield operation.key, operation.range_end, False
+        case TxnRequest():
+            for one in operation.compare:
+                yield one.key, one.range_end, False
+            # Both branches count: rights are checked before the comparisons choose one.
+            for part in (*operation.success, *operation.failure):
+                yield from intervals_used(part)
 
 
 def as_bytes(text: str | bytes) -> bytes:

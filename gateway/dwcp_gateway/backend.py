@@ -175,7 +175,9 @@ def code_of(error: Exception) -> tuple[int, str] | None:
     match error:
         case errors.TooLarge():
             return error.code, TOO_LARGE
-        case BadMessageError() | errors.Refused():
+        case errors.Refused():
+            return error.code, error.message  # etcd's clients compare the whole text
+        case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
             return Code.RESOURCE_EXHAUSTED, f"etcdserver: too many requests: {error}"

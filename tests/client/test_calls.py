@@ -155,3 +155,29 @@ def _use(loopback: Loopback) -> None:
         assert client.access(key) == Access(admin=True)
         with pytest.raises(errors.Refused, match="permission denied"):
             client.get("c")
+
+
+async def test_permission_denied_names_the_right_that_is_needed(client: Client) -> None:
+    await client.set_access(client.public_key, Access())
+
+    async def watch() -> None:
+        async with client.watch("w") as events:
+            await events.poll(60_000)
+
+    for call, right in (
+        (client.put("a", "1"), "write the key 'a'"),
+        (client.get(prefix="web/"), "read the prefix 'web/'"),
+        (client.delete(prefix=""), "write all keys"),
+        (
+            client.txn(then=[PutRequest(b"a")], otherwise=[RangeRequest(b"b", b"d")]),
+            "write the key 'a' and to read 'b' to 'd'",
+        ),
+        (client.lease_grant(60), "write at least one key"),
+        (client.compact(1), "administer the cluster (`admin`)"),
+        (client.lock("jobs").__aenter__(), "read and write the prefix 'jobs/'"),
+        (watch(), "read the key 'w'"),
+    ):
+        with pytest.raises(errors.Refused) as refused:
+            await call
+        assert f"needs the right to {right}. Ask an administrator" in str(refused.value)
+        assert refused.value.message == "etcdserver: permission denied"

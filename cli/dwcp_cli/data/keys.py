@@ -15,6 +15,7 @@ import click
 
 from dwcp import errors
 from dwcp._client.directory import ClientFiles, read_directory
+from dwcp._rights import DENIED, keys_text
 from dwcp.client import Client, client_of
 from dwcp.keys import prefix_end
 from dwcp.results import Header
@@ -238,7 +239,7 @@ def with_client(
             except errors.Refused as error:
                 if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
                     await _name_the_revisions(client, error)
-                elif str(error) == "etcdserver: permission denied":
+                elif error.message == DENIED:
                     await _name_the_rights(client, error)
                 raise
             finally:
@@ -271,27 +272,18 @@ async def _name_the_revisions(client: Client, error: errors.Refused) -> None:
 async def _name_the_rights(client: Client, error: errors.Refused) -> None:
     with suppress(errors.DWCPError):
         if (access := await client.access(client.public_key)) is not None:
-            readable = _keys_text([grant for grant in access.grants if grant.read])
-            writable = _keys_text([grant for grant in access.grants if grant.write])
+            readable = _grants_text([grant for grant in access.grants if grant.read])
+            writable = _grants_text([grant for grant in access.grants if grant.write])
             role = "is an admin" if access.admin else "is not an admin"
             error.args = (
                 f"{error}. This client {role}, may read {readable}, and may write {writable}",
             )
 
 
-def _keys_text(grants: list[Grant]) -> str:
-    def one(grant: Grant) -> str:
-        key, end = (repr(data.decode(errors="replace")) for data in (grant.key, grant.range_end))
-        if grant.range_end == b"\0":
-            return "all keys" if grant.key <= b"\0" else f"all keys from {key} on"
-        if not grant.range_end:
-            return f"the key {key}"
-        return (
-            f"the prefix {key}" if grant.range_end == prefix_end(grant.key) else f"{key} to {end}"
-        )
-
+def _grants_text(grants: list[Grant]) -> str:
+    shown = [keys_text(grant.key, grant.range_end) for grant in grants[:GRANTS_SHOWN_MAX]]
     more = ["more"] if len(grants) > GRANTS_SHOWN_MAX else []
-    return " and ".join([*map(one, grants[:GRANTS_SHOWN_MAX]), *more]) or "nothing"
+    return " and ".join(shown + more) or "nothing"
 
 
 @contextmanager

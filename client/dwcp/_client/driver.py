@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from dwcp import _tracing, errors
+from dwcp import _rights, _tracing, errors
 from dwcp._net.connection import Connection, Incoming
 from dwcp._net.tls import pinned
 from dwcp._session.deadlines import Deadlines
@@ -250,7 +250,7 @@ class Driver:
         answered = await self.execute((operation,), timeout_ms)
         (result,) = answered.results
         if isinstance(result, Failure):
-            raise errors.Refused(result.code, result.message)
+            raise _rights.refusal(result.code, result.message, operation)
         if not isinstance(result, kind):
             raise errors.BrokenAnswer(f"{operation!r:.100} was answered by {result!r:.100}")
         return self.header_of(answered), result

@@ -24,10 +24,11 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
-from dwcp import errors
+from dwcp import _rights, errors
 from dwcp._watches.watch_core import Cancelled, Delivery, Denied, WatchCore, size_bytes_of
 from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import RangeRequest
 from dwcp.wire.watch import Filter, WatchEvent
 
 STREAMS_MAX: Final = 32
@@ -327,7 +328,8 @@ class Streams:
                         self.add(subscriber)
             case Denied(_, message, is_internal):
                 code = Code.INTERNAL if is_internal else Code.PERMISSION_DENIED
-                self._denied(stream, errors.Refused(code, f"{message:.500}"))
+                read = RangeRequest(stream.interest.key, stream.interest.range_end)
+                self._denied(stream, _rights.refusal(code, f"{message:.500}", read))
 
     # --- inside ------------------------------------------------------------------------------
 

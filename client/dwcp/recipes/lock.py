@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from dwcp import errors
+from dwcp import _rights, errors
 from dwcp._arguments import checked
 from dwcp._client.calls import Calls, driver_of
-from dwcp.keys import as_bytes
+from dwcp.keys import as_bytes, key_range
 from dwcp.lease import LeaseKeeper, LostSignal
 from dwcp.recipes import lock_queue
 from dwcp.results import Header
@@ -105,6 +105,9 @@ class Lock:
             if isinstance(error, TimeoutError):
                 message = f"{self._label} was not acquired within {self._timeout_s:g} s"
                 raise errors.NotAcquired(message) from None
+            if isinstance(error, errors.Refused) and error.message == _rights.DENIED:
+                keys = _rights.keys_text(*key_range(None, b"", self._name + b"/"))
+                raise _rights.denied(f"to read and write {keys}") from None
             raise
         return self
 

@@ -6,14 +6,14 @@ compare-and-swap. Names, rules and errors are the same as in etcd.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NoReturn, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.keys import interval_read
+from dwcp.keys import intervals_used
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     DeleteRangeRequest,
@@ -207,7 +207,7 @@ class Accounts(Struct, frozen=True):
         held = [one for role in self.users[name].roles for one in self.roles.get(role, ())]
         return all(
             _covered(key, range_end, (one for one in held if (one.write if write else one.read)))
-            for key, range_end, write in _touched(operation)
+            for key, range_end, write in intervals_used(operation)
         )
 
     # --- helpers ---------------------------------------------------------------------------------
@@ -238,27 +238,6 @@ def refuse(text: str, code: int = Code.FAILED_PRECONDITION) -> NoReturn:
 
 def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
     return tuple(one for one in names if one != name)
-
-
-def _touched(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
-    """The intervals that an operation reads or writes, and whether it writes them."""
-    match operation:
-        case RangeRequest() | ListRequest() | HistoryRequest():
-            yield *interval_read(operation), False
-        case PutRequest():
-            yield operation.key, b"", True
-            if operation.prev_kv:
-                yield operation.key, b"", False
-        case DeleteRangeRequest():
-            yield operation.key, operation.range_end, True
-            if operation.prev_kv:
-                yield operation.key, operation.range_end, False
-        case TxnRequest():
-            for one in operation.compare:
-                yield one.key, one.range_end, False
-            # Both branches count: the gateway cannot know which one will run.
-            for part in (*operation.success, *operation.failure):
-                yield from _touched(part)
 
 
 def _covered(key: bytes, range_end: bytes, permissions: Iterable[Permission]) -> bool:

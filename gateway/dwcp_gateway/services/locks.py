@@ -47,7 +47,7 @@ def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
         except errors.Refused as refused:
             if refused.code == Code.INTERNAL or isinstance(refused, errors.TooLarge):
                 raise
-            raise errors.Refused(Code.UNKNOWN, str(refused)) from None
+            raise errors.Refused(Code.UNKNOWN, refused.message) from None
 
     return handle
 

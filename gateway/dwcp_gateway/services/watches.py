@@ -78,7 +78,8 @@ def _reason(refused: errors.Refused) -> str:
     if refused.code == Code.INVALID_ARGUMENT and str(refused) != NO_NAME:
         return EMPTY_RANGE
     name = _CODE_NAMES.get(refused.code)
-    return str(refused) if name is None else f"rpc error: code = {name} desc = {refused}"
+    text = refused.message
+    return text if name is None else f"rpc error: code = {name} desc = {text}"
 
 
 def _fragments(whole: pb.WatchResponse) -> list[pb.WatchResponse]:

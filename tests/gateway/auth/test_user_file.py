@@ -80,6 +80,9 @@ async def test_a_user_has_the_rights_of_its_client_and_no_others(members: Cluste
     ann, boss = await gateway.log_in("ann"), await gateway.log_in("boss")
     await gateway.ok("kv/put", ann, key=WEB)
     assert await gateway.code("kv/put", ann, key=CI) == Code.PERMISSION_DENIED
+    for path, fields in (("kv/put", {"key": CI}), ("lock/lock", {"name": CI})):
+        refused = await gateway.call(path, ann, **fields)
+        assert refused["message"] == "etcdserver: permission denied", "etcd's text, and no more"
     await gateway.ok("kv/put", boss, key=CI)
     assert (await gateway.ok("auth/status", boss))["enabled"]
     assert (await gateway.ok("auth/user/list", boss))["users"] == ["ann", "boss", "ci"]

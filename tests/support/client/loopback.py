@@ -18,6 +18,7 @@ from aiohttp import web
 
 from dwcp.wire.envelope import Batch, Envelope, Rejected, Reply, decode_body, signed_refusal
 from dwcp.wire.members.volume import DiskReport
+from dwcp.wire.operations import Failure
 from dwcp.wire.query import Query, decode_query_body
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
@@ -134,8 +135,8 @@ class LoopbackMember:
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         self.pulls.leave(answer)
 
-    def denied(self, request: bytes, _failure: object) -> Rejected:
-        unsigned = Rejected(request, "permission", "permission denied", 0, self.me, bytes(64))
+    def denied(self, request: bytes, failure: Failure) -> Rejected:
+        unsigned = Rejected(request, "permission", failure.message, 0, self.me, bytes(64))
         members = self.cluster.members
         return signed_refusal(unsigned, members.scope, members.signers[self.me], bytes(64))
 

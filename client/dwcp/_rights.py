@@ -1,0 +1,76 @@
+"""Puts rights into words. Members refuse with etcd's text, which gives no reason."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from dwcp import errors
+from dwcp.keys import intervals_used, prefix_end
+from dwcp.wire.codes import Code
+from dwcp.wire.operations import (
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    Operation,
+    PutRequest,
+    TxnRequest,
+)
+
+DENIED: Final = "etcdserver: permission denied"
+RIGHTS_SHOWN_MAX: Final = 5
+KEY_SHOWN_BYTES_MAX: Final = 200
+
+
+def refusal(code: int, message: str, operation: Operation) -> errors.Refused:
+    """The error for a refused operation. If rights are missing, it names those that are needed."""
+    if message != DENIED:
+        return errors.Refused(code, message)
+    needs = list(dict.fromkeys(_needs(operation))) or ["to administer the cluster (`admin`)"]
+    more = ["more"] if len(needs) > RIGHTS_SHOWN_MAX else []
+    return denied(" and ".join(needs[:RIGHTS_SHOWN_MAX] + more))
+
+
+def denied(right: str) -> errors.Refused:
+    """The error for a missing right, such as "to read all keys"."""
+    advice = "Ask an administrator to change its rights in `spec.access`, or use another client"
+    return errors.Refused(
+        Code.PERMISSION_DENIED, DENIED, f"this client needs the right {right}. {advice}"
+    )
+
+
+def keys_text(key: bytes, range_end: bytes) -> str:
+    """An interval of keys in words, such as "the prefix 'web/'"."""
+    first, end = map(_quoted, (key, range_end))
+    if range_end == b"\0":
+        return "all keys" if key <= b"\0" else f"all keys from {first} on"
+    if range_end in (b"", key + b"\0"):
+        return f"the key {first}"
+    return f"the prefix {first}" if range_end == prefix_end(key) else f"{first} to {end}"
+
+
+def _quoted(key: bytes) -> str:
+    rest = "..." if len(key) > KEY_SHOWN_BYTES_MAX else ""
+    return repr(key[:KEY_SHOWN_BYTES_MAX].decode(errors="replace")) + rest
+
+
+def _needs(operation: Operation) -> Iterator[str]:
+    for key, range_end, write in intervals_used(operation):
+        yield f"to {'write' if write else 'read'} {keys_text(key, range_end)}"
+    yield from _lease_needs(operation)
+
+
+def _lease_needs(operation: Operation) -> Iterator[str]:
+    match operation:
+        case LeaseGrantRequest():
+            yield "to write at least one key"
+        case LeaseTimeToLiveRequest(id=lease):
+            yield f"to read the keys of lease {lease}"
+        case (
+            PutRequest(lease=lease) | LeaseKeepAliveRequest(id=lease) | LeaseRevokeRequest(id=lease)
+        ) if lease:
+            yield f"to write all keys that the owner of lease {lease} may write"
+        case TxnRequest():
+            for part in (*operation.success, *operation.failure):
+                yield from _lease_needs(part)
