@@ -33,6 +33,16 @@ def checked(cls: _Class) -> _Class:
     return cls
 
 
+def check_created(cls: type, arguments: tuple[object, ...], inner: type) -> None:
+    """Refuse to create a client from an address, as the clients of other stores are."""
+    if not arguments or not isinstance(arguments[0], inner):
+        name = cls.__name__
+        raise TypeError(
+            f"{name}() cannot be called directly, and takes no address: "
+            f'use {name}.from_directory(".dwcp") or {name}.connect(genesis, key)'
+        )
+
+
 def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
     # The annotations are read at the first call, which keeps the import fast.
     checker = cache(lambda: _checker(inspect.unwrap(method)))

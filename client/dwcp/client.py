@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
-from dwcp._arguments import checked
+from dwcp._arguments import check_created, checked
 from dwcp._client.admin_calls import AdminCalls
 from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
 from dwcp._client.driver import Driver
@@ -54,6 +54,11 @@ class Client(AdminCalls):
         ...     print((await client.get("colour")).value, len(client.record.members))
         b'blue' 4
     """
+
+    def __new__(cls, *arguments: object, **_named: object) -> Self:
+        """Raises TypeError unless `connect` or `from_directory` calls it."""
+        check_created(cls, arguments, Driver)
+        return super().__new__(cls)
 
     @classmethod
     def connect(

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from types import AsyncGeneratorType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, overload
 
-from dwcp._arguments import checked
+from dwcp._arguments import check_created, checked
 from dwcp._blocking import (
     ContextTwin,
     IteratorTwin,
@@ -182,6 +182,11 @@ class SyncClient(Twin, of=Client):
 
     connect = classmethod(_creating(Client.connect))
     from_directory = classmethod(_creating(Client.from_directory))
+
+    def __new__(cls, *arguments: object, **_named: object) -> Self:
+        """Raises TypeError unless `connect` or `from_directory` calls it."""
+        check_created(cls, arguments, Client)
+        return super().__new__(cls)
 
     def __enter__(self) -> Self:
         self._thread.start()

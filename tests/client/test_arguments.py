@@ -69,3 +69,10 @@ async def test_the_error_names_the_parameter_and_both_types(client: Client) -> N
 def test_a_limit_out_of_range_is_named(name: str, value: int) -> None:
     with pytest.raises(ValueError, match=f"{name} must be .*, not {value}"):
         dwcp.Limits(**{name: value})
+
+
+@pytest.mark.parametrize("cls", [Client, dwcp.SyncClient])
+def test_a_client_that_is_given_an_address_says_how_to_create_one(cls: Any) -> None:
+    for args, named in ((["host"], {}), (["host", 2379], {}), ([], {"host": "a"}), ([], {})):
+        with pytest.raises(TypeError, match=rf"no address: use {cls.__name__}\.from_directory"):
+            cls(*args, **named)
