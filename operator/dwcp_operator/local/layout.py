@@ -364,7 +364,9 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     new = _merged_annotations(applied.get("annotations", {}), old, named)
     cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
     _check_change(layout, before, cluster)
-    changes = merge.describe_changes(current, spec.manifest())
+    # A local cluster has a gateway without spec.gateway, too. So its defaults are no change.
+    gateway = {"gateway": ClusterSpec.model_validate({"gateway": {}}).manifest()["gateway"]}
+    changes = merge.describe_changes(gateway | current, gateway | spec.manifest())
     changes += [
         f"annotation {key}: {new.get(key, 'absent')}"
         for key in old | new

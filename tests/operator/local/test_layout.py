@@ -178,6 +178,15 @@ def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -
     assert update.cluster.spec.access == manifest(f"{{{WEB}}}").spec.access
 
 
+def test_the_defaults_of_a_new_gateway_section_are_no_changes(tmp_path: Path) -> None:
+    make(tmp_path, manifest())
+    layout, field = Layout(tmp_path), "spec.gateway.watchProgressNotifyInterval"
+    wanted = manifest("{gateway: {watchProgressNotifyInterval: 5s}}")
+    assert preview(layout, wanted).changes == [f"{field}: absent -> 5s"]
+    apply(layout, wanted)
+    assert preview(layout, manifest()).changes == [f"{field}: 5s -> absent"]
+
+
 def test_a_client_that_would_get_all_rights_is_announced(tmp_path: Path) -> None:
     make(tmp_path, manifest(f"{{{WEB}}}"))
     [line] = preview(Layout(tmp_path), manifest("{clients: [default, web], access: []}")).changes
