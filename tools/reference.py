@@ -26,6 +26,10 @@ from dwcp_replica.store import failures
 from tools.python_reference import client_page
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "docs" / "reference"
+DURATIONS: Final = (
+    "Write a `DURATION` as `500ms`, `60s`, `2m`, `1h30m` or `7d`. A number without a unit means\n"
+    "seconds, unless the option's name has another unit."
+)
 ADVICE: Final = {
     failures.KEY_NOT_PROVIDED: "Use a key that is not empty.",
     failures.KEY_NOT_FOUND: "Create the key before you use `ignore_value` or `ignore_lease`.",
@@ -66,6 +70,7 @@ def commands_page() -> Iterator[str]:
         "This page shows the `--help` of every command. For clusters on Kubernetes, see\n"
         "[`kubectl dwcp`](kubectl-dwcp.md)."
     )
+    yield DURATIONS
     yield from _helps("dwcp", dwcp)
 
 
@@ -76,6 +81,7 @@ def plugin_page() -> Iterator[str]:
         "This page shows the `--help` of every command of the plugin. The\n"
         "[guide](../how-to/kubectl-plugin.md) says how to install it, and which rights it needs."
     )
+    yield DURATIONS
     yield from _helps("kubectl dwcp", plugin)
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import OUTPUT, RESULT, serialize, show, table
 from dwcp_cli.common.progress import progress
 from dwcp_cli.diagnostics.predict import SITES_FILE, show_predictions
@@ -180,7 +181,7 @@ def _sentence(summary: dict[str, object]) -> str:
 
 
 @sim.command()
-@click.option("--seconds", type=float, default=60.0, show_default=True, help="Time limit.")
+@click.option("--seconds", type=Duration(0), default="60s", show_default=True, help="Time limit.")
 @click.option("--seed", type=int, help="The first seed (default: a new one).")
 @click.option("--replicas", type=REPLICAS, help="Number of members (default: chosen by the seed).")
 @click.option("--operations", default=20, show_default=True, help="Client operations in a run.")
@@ -247,7 +248,7 @@ def campaign(
 @sim.command()
 @click.option("--only", multiple=True, help="Test only this bug. Can be repeated.")
 @click.option(
-    "--seconds", type=float, default=60.0, show_default=True, help="The limit for each bug."
+    "--seconds", type=Duration(0), default="60s", show_default=True, help="The limit for each bug."
 )
 @click.option(
     "--write",

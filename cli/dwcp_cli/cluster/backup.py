@@ -27,7 +27,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
     print_error,
 )
-from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
+from dwcp_cli.common.options import EXISTING_FILE, Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import Address
@@ -118,15 +118,14 @@ def keygen(file: Path) -> None:
 @click.option("--keep", type=click.IntRange(min=1), help="Number of full backups to keep.")
 @click.option(
     "--keep-days",
-    type=click.IntRange(min=0),
+    type=Duration(0, unit="d", whole=True),
     default=0,
     help="Keep what is needed to restore any point in this many days.",
 )
 @click.option(
     "--every",
     "every_s",
-    type=click.FloatRange(min=0.1),
-    metavar="SECONDS",
+    type=Duration(0.1),
     help="Keep running, and take a backup at this interval.",
 )
 @click.option(
@@ -227,8 +226,7 @@ def list_(location: str) -> None:
 @click.option(
     "--max-age",
     "max_age_s",
-    type=click.FloatRange(min=0),
-    metavar="SECONDS",
+    type=Duration(0),
     help="Fail if the newest good backup is older.",
 )
 @RESULT

@@ -28,18 +28,55 @@ ANY_DIRECTORY: Final = data_option(
 SOURCE: Final = _directory("--data", "source")
 """The same option, for commands to which `kubectl dwcp` passes a cluster instead."""
 
+_UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_NUMBER: Final = r"(?:[0-9]{1,20}(?:\.[0-9]{1,20})?|\.[0-9]{1,20})"
+_PART: Final = rf"({_NUMBER})({'|'.join(_UNITS_MS)})"
+
+
+class Duration(click.ParamType[float]):
+    """A duration such as 500ms, 60s or 1h30m. Bare numbers, limits and results are in `unit`."""
+
+    name = "duration"
+
+    def __init__(
+        self,
+        least: float = 0.001,
+        most: float | None = None,
+        *,
+        unit: str = "s",
+        whole: bool = False,
+    ) -> None:
+        self._least, self._most, self._unit, self._whole = least, most, unit, whole
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Parse the duration. With `whole`, the result is an int."""
+        unit = self._unit
+        text = f"{value}{unit}" if re.fullmatch(_NUMBER, str(value)) else str(value)
+        if not re.fullmatch(f"(?:{_PART})+", text):
+            self.fail(f"{value} is not a duration: write 500ms, 60s, 2m, 1h30m or 7d", param, ctx)
+        total_ms = sum(float(number) * _UNITS_MS[its] for number, its in re.findall(_PART, text))
+        amount = round(total_ms / _UNITS_MS[unit], 9)
+        if amount < self._least:
+            self.fail(f"{value} is too short: use at least {self._least}{unit}", param, ctx)
+        if self._most is not None and amount > self._most:
+            self.fail(f"{value} is too long: use at most {self._most}{unit}", param, ctx)
+        if self._whole and not amount.is_integer():
+            self.fail(f"{value} is not a multiple of 1{unit}", param, ctx)
+        return int(amount) if self._whole else amount
+
 
 def timeout_option(
     default_s: float, text: str, *, min_s: float = 0.1, max_s: float | None = None
 ) -> Callable[[Command], Command]:
-    """The option `--timeout SECONDS`, with this help text."""
+    """The option `--timeout DURATION`, with this help text."""
     return click.option(
         "--timeout",
         "timeout_s",
-        type=click.FloatRange(min=min_s, max=max_s),
-        default=default_s,
+        type=Duration(min_s, max_s),
+        default=f"{default_s:g}s",
         show_default=True,
-        metavar="SECONDS",
         help=text,
     )
 
@@ -66,18 +103,3 @@ TLS_CLIENT_AUTHORITY: Final = click.option(
     type=EXISTING_FILE,
     help="Require a client certificate signed by this certificate authority, PEM.",
 )
-
-
-class Duration(click.ParamType[float]):
-    """A duration such as 60s, 500ms, 2m or a bare number of seconds."""
-
-    name = "duration"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        """Parse the duration, in seconds."""
-        match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m)?", str(value))
-        if match is None or float(match[1]) <= 0:
-            self.fail(f"{value} is not a duration: write 60s, 500ms or 2m", param, ctx)
-        return float(match[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0}[match[2] or "s"]

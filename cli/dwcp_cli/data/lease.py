@@ -6,6 +6,7 @@ import base64
 
 import click
 
+from dwcp_cli.common.options import Duration
 from dwcp_cli.data.keys import (
     EXIT_HELP,
     LEASE_ID,
@@ -23,10 +24,10 @@ def lease() -> None:
 
 
 @lease.command(epilog=EXIT_HELP)
-@click.argument("ttl_s", metavar="SECONDS", type=click.IntRange(min=1))
+@click.argument("ttl_s", metavar="DURATION", type=Duration(1, whole=True))
 @options
 def grant(ttl_s: int, *, source: Source, output: str, timeout_s: float) -> None:
-    """Create a lease that lasts SECONDS."""
+    """Create a lease that lasts DURATION, such as 60s."""
     done = with_client(source, timeout_s, lambda client: client.lease_grant(ttl_s))
     if output != "table":
         print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, output)

@@ -15,6 +15,7 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.lease import SAFE_SHARE
 from dwcp.recipes.lock import TTL_S, Lock
+from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import serialize
 from dwcp_cli.data.keys import Source, options, with_client
 
@@ -43,17 +44,15 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option(
     "--ttl",
     "ttl_s",
-    type=click.IntRange(min=2),
-    default=TTL_S,
+    type=Duration(2, whole=True),
+    default=f"{TTL_S}s",
     show_default=True,
-    metavar="SECONDS",
     help="How long the lock stays held if this process is killed.",
 )
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0, max=10**9),
-    metavar="SECONDS",
+    type=Duration(0, 10**9),
     help="Give up if the lock is not free by then. 0 tries once. By default there is no limit.",
 )
 @options

@@ -9,7 +9,7 @@ import click
 
 from dwcp import errors
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, fail
-from dwcp_cli.common.options import data_option
+from dwcp_cli.common.options import Duration, data_option
 from dwcp_cli.common.output import RESULT, show, table
 from dwcp_cli.common.progress import progress
 from dwcp_torture.bench import READ_SHARE, Benchmark, measure
@@ -21,8 +21,8 @@ EXIT_ERRORS: Final = 1
 @click.argument("kind", type=click.Choice(sorted(READ_SHARE)))
 @click.option("--clients", type=click.IntRange(1, 4096), default=64, show_default=True)
 @click.option("--value-bytes", type=click.IntRange(0, 1024 * 1024), default=256, show_default=True)
-@click.option("--seconds", type=click.FloatRange(0.1, 3600), default=10.0, show_default=True)
-@click.option("--warmup", "warmup_s", type=click.FloatRange(0, 60), default=1.0, show_default=True)
+@click.option("--seconds", type=Duration(0.1, 3600), default="10s", show_default=True)
+@click.option("--warmup", "warmup_s", type=Duration(0, 60), default="1s", show_default=True)
 @click.option("--keys", type=click.IntRange(1, 1_000_000), default=1000, show_default=True)
 @click.option("--serializable", is_flag=True, help="Allow stale reads: f+1 equal replies.")
 @click.option("--no-fold", is_flag=True, help="One operation in each envelope.")

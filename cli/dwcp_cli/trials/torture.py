@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dwcp_cli.common.interrupt import EXIT_INTERRUPTED
+from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import RESULT, show, table
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ EXIT_BROKEN: Final = 1
 
 
 @click.command()
-@click.option("--minutes", type=click.FloatRange(min=0.1), default=10.0, show_default=True)
+@click.option("--minutes", type=Duration(0.1, unit="m"), default="10m", show_default=True)
 @click.option("--seed", type=click.IntRange(min=0), help="Repeat the faults of an earlier run.")
 @click.option(
     "--replicas",

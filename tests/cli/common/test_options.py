@@ -1,0 +1,55 @@
+"""Every duration on the command line takes the same forms."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import click
+import pytest
+
+from dwcp_cli.common.options import Duration
+from dwcp_cli.group import dwcp
+from dwcp_cli.plugin.group import plugin
+
+
+def parameters(command: click.Command) -> Iterator[click.Parameter]:
+    yield from command.params
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            inner = command.get_command(context, name)
+            assert inner is not None
+            yield from parameters(inner)
+
+
+def test_every_parameter_that_is_a_duration_takes_a_unit() -> None:
+    named = r"(.*_)?(s|ms|seconds|minutes|hours|days|timeout|ttl|interval)"
+    every = [*parameters(dwcp), *parameters(plugin)]
+    durations = [one for one in every if re.fullmatch(named, one.name or "")]
+    assert len(durations) > 30
+    assert [one.opts for one in durations if not isinstance(one.type, Duration)] == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "expected"),
+    [
+        (Duration(), "1.5", 1.5),
+        (Duration(), "1ms", 0.001),
+        (Duration(), "1h30m5s", 5405.0),
+        (Duration(0), "0", 0.0),
+        (Duration(2, whole=True), "5s", 5),
+        (Duration(unit="m"), "90s", 1.5),
+        (Duration(unit="d", whole=True), "7", 7),
+    ],
+)
+def test_a_duration_is_parsed(kind: Duration, text: str, expected: float) -> None:
+    assert repr(kind(text)) == repr(expected)
+
+
+def test_a_wrong_duration_is_refused_with_the_reason() -> None:
+    reasons = {"1s": "at least 2s", "2m": "at most 60s", "2500ms": "a multiple of 1s"}
+    reasons |= dict.fromkeys(("", "-3", "nan", "inf", "5 s", "1m30", "9" * 400), "not a duration")
+    for text, reason in reasons.items():
+        with pytest.raises(click.BadParameter, match=reason):
+            Duration(2, 60, whole=True)(text)
