@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,11 +12,13 @@ import click
 from dwcp_cli.cluster.members import DATA, TIMEOUT, local_cluster
 from dwcp_cli.common.advice import completed
 from dwcp_cli.common.interrupt import uninterrupted
+from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, say, show, table
 from dwcp_cli.common.progress import progress
 
 if TYPE_CHECKING:
-    from dwcp.wire.records import EpochRecord
+    from dwcp.wire.operations import Access, Grant
+    from dwcp.wire.records import ClientIdentity, EpochRecord
     from dwcp_operator.local.layout import Layout
 
 
@@ -26,14 +29,29 @@ def client() -> None:
 
 @client.command("list")
 @DATA
+@timeout_option(5.0, "How long to wait for the rights.")
 @RESULT
-def list_(data_dir: Path) -> None:
-    """Print the names and public keys of the current clients."""
+def list_(data_dir: Path, timeout_s: float) -> None:
+    """Print the names, rights and public keys of the current clients.
+
+    The rights come from the members. If they don't answer, the rights are unknown, or null in JSON.
+    """
     from dwcp_operator.local.control import newest_record
 
     with local_cluster(data_dir) as layout:
-        rows = [{"name": c.name, "key": c.key.hex()} for c in newest_record(layout).clients]
-    show(rows, table(None, [(row["name"], row["key"]) for row in rows]))
+        clients = newest_record(layout).clients
+    rights = asyncio.run(_rights_of(data_dir, clients, timeout_s))
+    rows = [(one.name, rights.get(one.name), one.key.hex()) for one in clients]
+    show(
+        [
+            {"name": name, "key": key, "rights": access and _rights_json(access)}
+            for name, access, key in rows
+        ],
+        table(
+            ("name", "admin", "read", "write", "key"),
+            [(name, *_rights_cells(access), key) for name, access, key in rows],
+        ),
+    )
 
 
 @client.command()
@@ -101,6 +119,52 @@ def export(name: str, directory: Path, data_dir: Path) -> None:
     with uninterrupted(), local_cluster(data_dir) as layout:
         export_client(layout, name, directory)
     show({"name": name, "directory": str(directory)}, f"The files of {name} are in {directory}.")
+
+
+async def _rights_of(
+    data_dir: Path, clients: Sequence[ClientIdentity], timeout_s: float
+) -> dict[str, Access]:
+    """The rights by name, or none if the members don't answer. The manifest may not have them."""
+    from dwcp import Access, Client, DWCPError, Grant
+
+    everything = Access(admin=True, grants=(Grant(b"\0", b"\0", read=True, write=True),))
+    try:
+        async with Client.from_directory(
+            data_dir, deadline_ms=int(timeout_s * 1000), documents=False, short_lived=True
+        ) as reader:
+            entries = await asyncio.gather(*(reader.access(one.key) for one in clients))
+    except DWCPError as error:
+        click.echo(completed(f"warning: the rights are unknown: {error}"), err=True)
+        return {}
+    return {one.name: entry or everything for one, entry in zip(clients, entries, strict=True)}
+
+
+def _grants(access: Access) -> tuple[list[Grant], list[Grant]]:
+    """The grants to read, and those to write."""
+    return [one for one in access.grants if one.read], [one for one in access.grants if one.write]
+
+
+def _rights_cells(access: Access | None) -> tuple[object, ...]:
+    from dwcp._rights import keys_text
+
+    if access is None:
+        return ("unknown",) * 3
+    texts = ([keys_text(one.key, one.range_end) for one in some] for some in _grants(access))
+    return access.admin, *(", ".join(some) or "nothing" for some in texts)
+
+
+def _rights_json(access: Access) -> dict[str, object]:
+    from dwcp.keys import prefix_end
+
+    def keys(grant: Grant) -> dict[str, str]:
+        key, end = (one.decode(errors="backslashreplace") for one in (grant.key, grant.range_end))
+        if grant.range_end == b"\0" and grant.key <= b"\0":
+            return {"prefix": ""}
+        is_prefix = grant.range_end == prefix_end(grant.key)
+        return {"prefix": key} if is_prefix else {"key": key, "range_end": end}
+
+    read, write = ([*map(keys, some)] for some in _grants(access))
+    return {"admin": access.admin, "read": read, "write": write}
 
 
 def _change(data_dir: Path, change: Callable[[Layout], EpochRecord], timeout_s: float) -> None:
