@@ -114,6 +114,7 @@ NOT_FOLLOWED = {
     "tests/cli/trials/test_demo.py": {"cli/trials/demo.py: demo"},
     "tests/cli/trials/test_torture.py": {"cli/trials/torture.py: torture"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
+    "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
     "tests/simulator/test_command.py": {"cli/group.py: sim"},
     "tests/test_upgrade.py": {"operator/local/control.py: restart"},
 }

@@ -135,6 +135,10 @@ def up(
     from dwcp_operator.local.control import run_here
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
 
+    # A restore that was interrupted must not end as an empty cluster.
+    is_restoring = (data_dir / "restored.dwcpbackup").exists()
+    if file is None and is_restoring and not (data_dir / "cluster.json").exists():
+        file = data_dir / "manifest.yaml"
     # Elsewhere, a missing cluster is more likely a typo or a disk that is not mounted. An empty one
     # in its place would look to etcd's clients as if all their keys had been deleted.
     may_create = file is None and (create or data_dir == Path(".dwcp"))

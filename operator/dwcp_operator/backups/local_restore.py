@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import yaml
 
+from dwcp._client.directory import data_flag
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified, assemble
 from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
+from dwcp_runtime.files import replace_file
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
+_SCRATCH: Final = f"{BACKUP_FILE}.partial"
 _MIB: Final = 1024 * 1024
 
 
@@ -32,11 +39,8 @@ def prepare_restore(
     Without `wanted`, the manifest follows the backup. Raises BackupError, OSError.
     """
     new_dir = new_dir.absolute()
-    if new_dir.exists() and any(new_dir.iterdir()):
-        raise BackupError(f"{new_dir} is not empty: name a new directory with --to")
-    new_dir.parent.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=new_dir if new_dir.exists() else new_dir.parent) as scratch:
-        draft = Path(scratch) / BACKUP_FILE
+    with _claim(new_dir) as scratch:
+        draft = scratch / BACKUP_FILE
         verified = assemble(source, key, genesis, at, draft)
         record = verified.record
         name, namespace, spec = record.cluster, record.namespace, spec_of(record)
@@ -44,7 +48,6 @@ def prepare_restore(
             name, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Name such a manifest with -f")
-        new_dir.mkdir(exist_ok=True, mode=0o700)
         backup = draft.replace(new_dir / BACKUP_FILE)
     bootstrap = {"backup": {"file": str(backup), "genesisHash": genesis.hex()}}
     manifest = {
@@ -53,8 +56,41 @@ def prepare_restore(
         "metadata": {"name": name, "namespace": namespace},
         "spec": spec.manifest() | {"bootstrap": bootstrap},
     }
-    (new_dir / "manifest.yaml").write_text(yaml.safe_dump(manifest, sort_keys=False))
+    replace_file(new_dir / "manifest.yaml", yaml.safe_dump(manifest, sort_keys=False).encode())
     return verified
+
+
+@contextmanager
+def _claim(new_dir: Path) -> Iterator[Path]:
+    """Lock an empty or new directory, and yield a scratch directory in it.
+
+    A restore that is killed leaves unencrypted data there. The next one deletes it.
+    """
+
+    def remove_if_empty() -> None:
+        with suppress(OSError):
+            new_dir.rmdir()
+
+    is_new, scratch = not new_dir.exists(), new_dir / _SCRATCH
+    new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with ExitStack() as stack:
+        descriptor = os.open(new_dir, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        try:  # a second restore would replace the files of the first one's running cluster
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BackupError(f"another restore writes to {new_dir}: wait for it") from None
+        if is_new:
+            stack.callback(remove_if_empty)
+        if names := {path.name for path in new_dir.iterdir()} - {_SCRATCH}:
+            advice = "name a new directory with --to"
+            if {BACKUP_FILE, "manifest.yaml"} <= names and "cluster.json" not in names:
+                advice = f"finish that restore with `dwcp up {data_flag(new_dir)}`, or {advice}"
+            raise BackupError(f"{new_dir} is not empty: {advice}")
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(mode=0o700)
+        stack.callback(shutil.rmtree, scratch, ignore_errors=True)
+        yield scratch
 
 
 def spec_of(record: EpochRecord) -> ClusterSpec:
@@ -63,8 +99,8 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     fields: dict[str, Any] = {
         "replicas": len(record.members),
         "trust": record.trust,
-        # Commands use the key of the first client.
-        "clients": sorted((one.name for one in record.clients), key=lambda n: n != "default"),
+        # The order counts: commands and the gateway use the key of the first client.
+        "clients": [one.name for one in record.clients],
         "quota": f"{quota_mib}Mi",
         "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},
     }

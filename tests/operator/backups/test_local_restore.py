@@ -1,12 +1,19 @@
-"""Without a manifest, a restored cluster follows the backup's last epoch record."""
+"""A local restore follows the backup's last epoch record, and can be interrupted."""
 
 from __future__ import annotations
 
+import fcntl
+import os
+from pathlib import Path
+
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
-from dwcp.wire.records import ModePolicy
-from dwcp_operator.backups.local_restore import spec_of
+from dwcp.wire.records import ClientIdentity, ModePolicy
+from dwcp_cli import group
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore, spec_of
 from support.store.driver import GENESIS
 
 
@@ -20,3 +27,44 @@ def test_the_spec_follows_the_record(trust: str, count: int, quota_mib: int) -> 
     assert (spec.trust, spec.replicas, spec.quota_bytes) == (trust, count, quota_mib << 20)
     assert set(spec.clients) == {client.name for client in record.clients}
     assert trust == "Crash" or spec.mode == "Internet"
+
+
+def test_the_first_client_stays_the_first() -> None:
+    clients = ClientIdentity("ops", bytes(32)), ClientIdentity("default", b"k" * 32)
+    assert spec_of(replace(GENESIS, clients=clients)).clients == ("ops", "default")
+
+
+def fail_to_restore(tmp_path: Path, message: str) -> None:
+    source = tmp_path / "cut.dwcpbackup"
+    source.touch()
+    with pytest.raises(BackupError, match=message):
+        prepare_restore(str(source), None, GENESIS.hash(), None, tmp_path / "new", None)
+
+
+def test_a_restore_deletes_the_draft_of_a_killed_one_but_not_of_a_running_one(
+    tmp_path: Path,
+) -> None:
+    draft = tmp_path / "new" / f"{BACKUP_FILE}.partial" / "draft"
+    draft.parent.mkdir(parents=True)
+    draft.touch()
+    running = os.open(tmp_path / "new", os.O_RDONLY)
+    fcntl.flock(running, fcntl.LOCK_EX)
+    fail_to_restore(tmp_path, "another restore")
+    assert draft.exists()
+    os.close(running)
+    fail_to_restore(tmp_path, "cut short")
+    assert not any((tmp_path / "new").iterdir())
+
+
+def test_an_interrupted_restore_does_not_become_an_empty_cluster(tmp_path: Path) -> None:
+    new = tmp_path / "new"
+    new.mkdir()
+    (new / BACKUP_FILE).touch()
+    (new / "manifest.yaml").write_text(
+        "{apiVersion: dwcp.dev/v1alpha1, kind: DWCPCluster, metadata: {name: a}, spec: {bootstrap: "
+        f"{{backup: {{file: {new / BACKUP_FILE}, genesisHash: {'a' * 64}}}}}}}}}"
+    )
+    fail_to_restore(tmp_path, "finish that restore with `dwcp up")
+    for options in (["--create", "--dry-run"], []):
+        result = CliRunner().invoke(group.dwcp, ["up", *options, "--data", str(new)])
+        assert "the backup is cut short" in result.output
