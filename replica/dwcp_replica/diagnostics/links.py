@@ -16,6 +16,7 @@ from dwcp._net.ask import as_answered
 from dwcp._net.fetch_status import NoReportError, ask
 from dwcp._net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import faults
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
@@ -30,8 +31,9 @@ async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
         questions = (ask(http, chain.genesis, member) for member in chain.current.members)
         async with as_answered(questions) as answers:
             for answer in answers:
-                with suppress(NoReportError):
+                with suppress(NoReportError, OverflowError):
                     status = await answer
+                    msgspec.msgpack.encode(status)  # JSON lets a liar send numbers beyond 64 bits
                     reports[status.name] = status
     return reports
 
@@ -81,7 +83,10 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     names = [member.name for member in record.members]
     unit_ms, current, measured_ms = 0.0, None, None
     for status in reports.values():
-        if status.name == status.primary and status.modes and status.modes.commit_ms is not None:
+        # Any member can call itself the leader.
+        followers = sum(other.primary == status.name for other in reports.values())
+        leads = status.name == status.primary and followers > faults(len(names))
+        if leads and status.modes and status.modes.commit_ms is not None:
             current, measured_ms = (status.protocol, status.name), status.modes.commit_ms
             leader = names.index(status.name)
             costs = fitted_costs(status.protocol, leader, matrix, record.trust, measured_ms)

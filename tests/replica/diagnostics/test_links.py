@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import ModesView, NetworkView, PeerView, StatusView
@@ -41,6 +42,13 @@ def test_every_leader_is_predicted_and_the_current_one_is_also_measured() -> Non
     assert other == pytest.approx(4 + 6 * 10 / 12, abs=0.01), "a delay more, and a sixth less work"
     assert {row["measured_ms"] for key, row in rows.items() if key != ("pbft", "demo-0")} == {None}
     assert shown["links"]["demo-1"]["demo-2"]["rttUs"] == 2000
+
+
+def test_a_member_that_calls_itself_the_leader_changes_no_prediction() -> None:
+    reports = reports_of(GENESIS, 2000)
+    honest = links_tree(GENESIS, reports)["predictions"]
+    reports["demo-3"] = replace(reports["demo-3"], primary="demo-3", modes=ModesView(commit_ms=1e4))
+    assert links_tree(GENESIS, reports)["predictions"] == honest
 
 
 @pytest.mark.parametrize("number", range(4))
