@@ -11,11 +11,11 @@ import ssl
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, get_args
+from typing import Final, get_args
 
 import click
 
-from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.event_loop import EventLoop, on_loop_error
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
@@ -224,19 +224,6 @@ def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
         causes = "; ".join(f"{type(e).__name__}: {e}" for e in _leaves(faults))
         _log.critical("fault", exc_info=faults, extra={"detail": causes})
         return EXIT_FAULT
-
-
-def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log uncaught errors, except those of connections that closed during a write.
-
-    uvloop calls that a fatal error of the SSL protocol. The reader of the connection handles it.
-    """
-    error = context.get("exception")
-    closed = isinstance(error, RuntimeError) and "the handler is closed" in str(error)
-    if closed or isinstance(error, ConnectionError):
-        _log.debug("connection-closed", extra={"detail": str(error)})
-    else:
-        loop.default_exception_handler(context)
 
 
 async def _run_process(config: NodeConfig, make_hooks: HookMaker | None) -> int:

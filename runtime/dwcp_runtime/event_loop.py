@@ -1,17 +1,38 @@
-"""The event loop of replicas and gateways: uvloop, with two workarounds."""
+"""The event loop of replicas and gateways: uvloop, with three workarounds."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any, Final
 
 import uvloop
 
 _CANCEL_TIMEOUT_S: Final = 1.0
 
+_log = logging.getLogger(__name__)
+
+
+def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log uncaught errors, except those of connections that closed during a write.
+
+    uvloop can close a socket without telling the TLS layer, as when the loop ends. It calls a later
+    write a fatal error of the SSL protocol.
+    """
+    error = context.get("exception")
+    closed = isinstance(error, RuntimeError) and "the handler is closed" in str(error)
+    if closed or isinstance(error, ConnectionError):
+        _log.debug("connection-closed", extra={"detail": str(error)})
+    else:
+        loop.default_exception_handler(context)
+
 
 class EventLoop(uvloop.Loop):
     """A uvloop loop that closes each file descriptor only once, and leaves no task behind."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_exception_handler(on_loop_error)
 
     async def create_connection(self, *args: Any, **kwargs: Any) -> Any:
         """Open a connection. The loop becomes the only owner of `sock`, if one is given.

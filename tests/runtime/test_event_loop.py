@@ -6,10 +6,12 @@ import ssl
 import struct
 from collections.abc import Callable
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 import uvloop
 
+from dwcp_runtime import self_signed
 from dwcp_runtime.event_loop import EventLoop
 
 
@@ -35,6 +37,35 @@ def test_a_reset_before_the_handshake_leaves_nothing_to_close() -> None:
 
 def test_uvloop_still_needs_the_workaround() -> None:
     assert keeps_a_closed_descriptor(uvloop.new_event_loop), "remove create_connection"
+
+
+async def connect_with_tls(pem: Path) -> tuple[asyncio.Transport, ssl.SSLSocket]:
+    ours, theirs = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ours.check_hostname, ours.verify_mode = False, ssl.CERT_NONE
+    theirs.load_cert_chain(pem)
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        (transport, _), peer = await asyncio.gather(
+            loop.create_connection(asyncio.Protocol, *server.getsockname(), ssl=ours),
+            asyncio.to_thread(lambda: theirs.wrap_socket(server.accept()[0], server_side=True)),
+        )
+    return transport, peer
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # as an error, it would hang the close
+@pytest.mark.parametrize("new_loop", [EventLoop, uvloop.new_event_loop])
+def test_only_plain_uvloop_logs_a_write_after_its_end(
+    new_loop: Callable[[], asyncio.AbstractEventLoop],
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    key, pem = self_signed.make_key_pem(), tmp_path / "peer.pem"
+    pem.write_bytes(key + self_signed.make_certificate_pem(key, "peer"))
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        transport, peer = runner.run(connect_with_tls(pem))
+    with peer, suppress(RuntimeError), closing(transport):
+        transport.write(b"x")
+    assert ("handler is closed" in caplog.text) is (new_loop is not EventLoop)
 
 
 def test_a_connection_that_arrives_while_the_loop_ends_is_cancelled() -> None:
