@@ -25,14 +25,15 @@ class ResponseQueue(asyncio.Queue[_Item]):
         return self._room_bytes <= 0
 
     def _put(self, item: _Item) -> None:
-        self._room_bytes -= _size_bytes(item)
+        self._room_bytes -= size_bytes(item)
         super()._put(item)
 
     def _get(self) -> _Item:
         item = super()._get()
-        self._room_bytes += _size_bytes(item)
+        self._room_bytes += size_bytes(item)
         return item
 
 
-def _size_bytes(item: object) -> int:
+def size_bytes(item: object) -> int:
+    """How much an item counts against a limit."""
     return max(item.ByteSize() if isinstance(item, Message) else 0, OBJECT_BYTES)

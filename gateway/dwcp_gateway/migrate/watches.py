@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from dwcp import errors
-from dwcp_gateway.migrate.response_queue import ResponseQueue
+from dwcp_gateway.migrate.response_queue import ResponseQueue, size_bytes
 from dwcp_gateway.migrate.roles import Roles
 from dwcp_gateway.proto import rpc_pb2 as pb
 
@@ -61,11 +61,16 @@ class _Relay:
         self._answers: _Answers = ResponseQueue(BYTES_WAITING_MAX)
         self._complete = True
         """The old leader has delivered everything."""
+        self._progressed = asyncio.Event()
+        """Set when the leader has taken or answered a request."""
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
         """Handle the client's requests. During a role change, they wait for the new leader."""
         try:
             async for request in requests:
+                while self._is_full():  # flow control then stops the client
+                    self._progressed.clear()
+                    await self._progressed.wait()
                 if request.HasField("create_request"):
                     self._unanswered.append(request.create_request)
                     if not self._roles.moved.is_set():
@@ -132,6 +137,22 @@ class _Relay:
             raise errors.Indeterminate("etcdserver: leader changed")
         for create in self._unanswered:
             self._create(create)
+        self._progressed.set()
+
+    def _is_full(self) -> bool:
+        """True while the leader hasn't taken all requests, or too many lack an answer."""
+        return (
+            not self._requests.empty()
+            or sum(map(size_bytes, self._unanswered)) >= BYTES_WAITING_MAX
+        )
+
+    async def _taken(
+        self, requests: asyncio.Queue[pb.WatchRequest]
+    ) -> AsyncGenerator[pb.WatchRequest, None]:
+        while True:
+            request = await requests.get()
+            self._progressed.set()
+            yield request
 
     def _create(self, create: pb.WatchCreateRequest) -> None:
         request = pb.WatchRequest(create_request=create)
@@ -143,7 +164,7 @@ class _Relay:
         """Queue the leader's answers, and the error that ended them."""
         answers, token = self._answers, self._token
         try:
-            stream = self._roles.leader.stream("Watch.Watch", _from_queue(self._requests), token)
+            stream = self._roles.leader.stream("Watch.Watch", self._taken(self._requests), token)
             async with aclosing(stream):
                 async for answer in stream:
                     await answers.put(answer)
@@ -182,6 +203,7 @@ class _Relay:
                 self._watches.pop(answer.watch_id, None)
                 return self._roles.revisions.for_client(answer)  # type: ignore[no-any-return]
             create = self._unanswered.popleft()
+            self._progressed.set()
             if not answer.canceled:
                 self._watches[answer.watch_id] = create
         elif answer.canceled:
@@ -200,10 +222,3 @@ class _Relay:
             answer.header.revision = self._roles.last
         shown: pb.WatchResponse = self._roles.revisions.for_client(answer)
         return shown
-
-
-async def _from_queue(
-    requests: asyncio.Queue[pb.WatchRequest],
-) -> AsyncGenerator[pb.WatchRequest, None]:
-    while True:
-        yield await requests.get()
