@@ -8,6 +8,7 @@ applied at the right place, whatever others have typed since.
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
@@ -33,8 +34,10 @@ from dwcp.crdt.graph import FORGOTTEN, Graph
 from dwcp.crdt.objects import MapObject, SequenceObject
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
+from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import PutRequest, RangeRequest
+from dwcp_console.session import session_of
 from dwcp_gateway.backend import Backend
 
 TOO_OLD: Final = "your version of the document is too old"
@@ -118,15 +121,40 @@ class Names(Struct, frozen=True):
 async def document_names(backend: Backend, prefix: str, after: str) -> Names:
     """The documents that the user may read, with this prefix and after this name."""
     names: list[str] = []
-    while len(names) <= NAMES_MAX:
-        page = await backend.client.list_documents(
-            prefix, after=after, timeout_ms=backend.timeout_ms
-        )
-        names += [name for name in page.names if await _may_read(backend, name)]
-        if not page.more:
-            break
-        after = page.after  # never sent to the page: it may be a name that the user must not see
+    more = True
+    for first, end in await _readable(backend, prefix):
+        after = max(after, _name_before(first))
+        while more and len(names) <= NAMES_MAX and _key_of(after) + b"\0" < end:
+            page = await backend.client.list_documents(
+                prefix, after=after, timeout_ms=backend.timeout_ms
+            )
+            names += [name for name in page.names if await _may_read(backend, name)]
+            # `after` is never sent to the page: it may be a name that the user must not see.
+            more, after = page.more, page.after
     return Names(tuple(names[:NAMES_MAX]), len(names) > NAMES_MAX)
+
+
+async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
+    """The intervals of documents' keys with this prefix that the user may read, in order."""
+    low = _key_of("") + prefix.encode(errors="replace")
+    high = prefix_end(low)
+    if (rights := (await session_of(backend)).rights) is None:
+        return [(low, high)]
+    intervals = (
+        (one.key, high if one.range_end == b"\0" else one.range_end or one.key + b"\0")
+        for one in rights
+        if one.read
+    )
+    return sorted((max(a, low), min(b, high)) for a, b in intervals if a < high and b > low)
+
+
+def _name_before(key: bytes) -> str:
+    """A name just below that of a document's key. A listing can only start after a name."""
+    name = key.removeprefix(_key_of("")).decode(errors="replace").partition("\ufffd")[0]
+    head, last = name[: NAME_MAX - 1][:-1], name[: NAME_MAX - 1][-1:]
+    if last in ("", "\0", "\ue000"):  # no valid character comes just before these
+        return head
+    return head + chr(ord(last) - 1) + chr(sys.maxunicode)
 
 
 async def _may_read(backend: Backend, name: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -80,8 +79,10 @@ async def test_only_administrators_see_users_and_nobody_sees_hashes(
 
 async def test_a_user_sees_only_the_names_of_documents_that_it_may_read(tmp_path: Path) -> None:
     names = [f"{folder}/{n:03}" for folder in "abc" for n in range(NAMES_MAX + 1)]
+    pages: list[str] = []
 
     async def list_documents(_prefix: str, *, after: str, **_: int) -> DocumentList:
+        pages.append(after)
         page = tuple(name for name in names if name > after)[:40]
         return DocumentList(page, page[-1] != names[-1], page[-1])
 
@@ -91,10 +92,15 @@ async def test_a_user_sees_only_the_names_of_documents_that_it_may_read(tmp_path
         every = {"key": b64("documents/"), "range_end": b64("documents0")}
         some = {"key": b64("documents/b/"), "range_end": b64("documents/b0")}
         await gateway.ok("auth/role/revoke", root, role="web", **every)
-        await gateway.ok("auth/role/grant", root, name="web", perm=some)
         backend: Any = await gateway.backends.choose("Console.documents", Caller(ann))
-        backend.client = SimpleNamespace(list_documents=list_documents)  # these members have none
+        backend.client.list_documents = list_documents  # these members have none
+        assert ((await document_names(backend, "", "")).names, pages) == ((), [])
+        await gateway.ok("auth/role/grant", root, name="web", perm=some)
         first = await document_names(backend, "", "")
         second = await document_names(backend, "", first.names[-1])
         assert (first.more, second.more) == (True, False)
         assert [*first.names, *second.names] == [name for name in names if name[0] == "b"]
+        assert len(pages) == 4, "no page of a/ or c/ alone"
+        await gateway.ok("auth/role/grant", root, name="web", perm={"key": b64("documents/c/090")})
+        assert (await document_names(backend, "", "b/099")).names == ("b/100", "c/090")
+        assert len(pages) == 6
