@@ -8,10 +8,12 @@ applied at the right place, whatever others have typed since.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Any, Final
@@ -20,6 +22,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp import errors
+from dwcp._client.calls import driver_of
 from dwcp.client import Client
 from dwcp.crdt import (
     BadEdit,
@@ -43,6 +46,8 @@ from dwcp_gateway.backend import Backend
 TOO_OLD: Final = "your version of the document is too old"
 VERSIONS_MAX: Final = 200
 """Versions of a document that edits may still refer to."""
+OPEN_MAX: Final = 100
+"""Documents that each client keeps in memory."""
 SYNC_MS: Final = 5_000
 NAME_MAX: Final = 256
 NAMES_MAX: Final = 100
@@ -171,11 +176,12 @@ class Documents:
     """The documents that are open in browsers, by client and name."""
 
     def __init__(self) -> None:
-        self._open: dict[tuple[Client, str], OpenDocument] = {}
+        self._open: dict[Client, dict[str, OpenDocument | None]] = {}
+        """A document is None until it has been synced. The client already holds it then."""
 
     def forget(self, client: Client) -> None:
         """Drop the documents of a client that is closed."""
-        self._open = {key: one for key, one in self._open.items() if key[0] is not client}
+        self._open.pop(client, None)
 
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
         """Open a document, and sync it with f+1 members. Raises errors.DWCPError.
@@ -187,14 +193,30 @@ class Documents:
             raise errors.Refused(Code.INVALID_ARGUMENT, f"a name has 1 to {NAME_MAX} characters")
         rights_key = _key_of(name)
         await backend.rights.permit(PutRequest(rights_key) if write else RangeRequest(rights_key))
-        key = backend.client, name
-        document = self._open.get(key)
-        if document is None:
-            doc = backend.client.doc(name)
+        client = backend.client
+        while name not in (opened := self._open.setdefault(client, {})) and len(opened) >= OPEN_MAX:
+            await self._close_all(client, opened)
+        if (document := opened.setdefault(name, None)) is None:
+            doc = client.doc(name)
             # An edit on an old version would look as if this client's key was used twice.
             await doc.synced(SYNC_MS)
-            document = self._open.setdefault(key, OpenDocument(backend, doc, rights_key))
+            if self._open.get(client) is not opened:
+                raise errors.Busy("the document was closed to make room for others: try again")
+            document = opened[name] = opened[name] or OpenDocument(backend, doc, rights_key)
         return document
+
+    async def _close_all(self, client: Client, opened: dict[str, OpenDocument | None]) -> None:
+        """Make room. Windows connect again, as after a restart. Raises errors.Busy."""
+        if sum(bool(one and one.windows) for one in opened.values()) >= OPEN_MAX // 2:
+            raise errors.Busy("too many documents are open in the console: close some windows")
+        # An edit that members refuse never gets safe. Its window has not been told that it is.
+        with suppress(TimeoutError, errors.DWCPError):
+            async with asyncio.timeout(SYNC_MS / 1000):
+                while unsafe := [o for o in opened.values() if o and o.doc.status == "local"]:
+                    await unsafe[0].doc.safe()
+        if self._open.get(client) is opened:
+            del self._open[client]
+            driver_of(client).close_documents()
 
 
 def _key_of(name: str) -> bytes:
@@ -228,7 +250,9 @@ class OpenDocument:
     def __init__(self, backend: Backend, doc: Doc, key: bytes) -> None:
         self._key = key
         self._backend = backend
-        self._doc = doc
+        self.doc = doc
+        self.windows = 0
+        """How many windows follow this document."""
         self._heads: list[bytes] | None = None
         self._generation = doc.document.generation
         self._version = time.time_ns() // 1_000_000  # above those from before a restart
@@ -238,15 +262,19 @@ class OpenDocument:
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """JSON of the current version, and of each later one that the reader may see."""
-        async for _ in self._doc.changes():
-            # The replica is shared, so the members cannot check this reader for us.
-            await reader.rights.permit(RangeRequest(self._key))
-            yield msgspec.json.encode(self._view())
+        self.windows += 1
+        try:
+            async for _ in self.doc.changes():
+                # The replica is shared, so the members cannot check this reader for us.
+                await reader.rights.permit(RangeRequest(self._key))
+                yield msgspec.json.encode(self._view())
+        finally:
+            self.windows -= 1
 
     async def edit(self, edit: Splice | Assign | Make | Remove) -> int:
         """Apply an edit, and return its version once f+1 members have stored it."""
         try:
-            with self._doc.edit() as transaction:
+            with self.doc.edit() as transaction:
                 self._apply(transaction, edit)
         except Refused as refused:
             raise errors.Refused(Code.PERMISSION_DENIED, str(refused)) from None
@@ -255,7 +283,7 @@ class OpenDocument:
         except (OutboxFull, StoreFull) as error:
             raise errors.Busy(str(error)) from None
         version = self._record_version()
-        await self._doc.safe(self._backend.timeout_ms)
+        await self.doc.safe(self._backend.timeout_ms)
         return version
 
     def _apply(self, transaction: Transaction, edit: Splice | Assign | Make | Remove) -> None:
@@ -263,7 +291,7 @@ class OpenDocument:
             case Splice():
                 self._splice(transaction, edit)
             case Assign(path, value):
-                register = self._doc.document.find(path, "mv")
+                register = self.doc.document.find(path, "mv")
                 transaction.set(path, value, "lww" if register is None else "mv")
             case Make(path):
                 transaction.make(path, "text")
@@ -274,7 +302,7 @@ class OpenDocument:
         texts = self._texts.get(edit.version)
         if texts is None:
             raise errors.Refused(Code.OUT_OF_RANGE, TOO_OLD)
-        text = self._doc.document.find(edit.path, "text")
+        text = self.doc.document.find(edit.path, "text")
         then = texts.get(edit.path)
         seen = [] if then is None else list(_elements(then.runs))
         if edit.at + edit.remove > len(seen):
@@ -282,7 +310,7 @@ class OpenDocument:
         at = 0
         if isinstance(text, SequenceObject) and then is not None:
             touched = seen[max(0, edit.at - 1) : edit.at + edit.remove]
-            gone = then.now(touched, text.elements, self._doc.document.graph)
+            gone = then.now(touched, text.elements, self.doc.document.graph)
             at = _after(text.elements, gone.pop(0)) if edit.at else 0
             for position, count in _current_spans(text.elements, gone):
                 transaction.delete(edit.path, position, count)
@@ -290,7 +318,7 @@ class OpenDocument:
 
     def _record_version(self) -> int:
         """Number the current version, and remember the elements of its texts."""
-        heads, generation = self._doc.heads, self._doc.document.generation
+        heads, generation = self.doc.heads, self.doc.document.generation
         if generation != self._generation:  # each older one would keep a copy in memory
             self._texts = OrderedDict(
                 item for item in self._texts.items() if item[0] >= self._first
@@ -299,7 +327,7 @@ class OpenDocument:
         if (heads, generation) != (self._heads, self._generation):
             self._heads, self._generation = heads, generation
             self._version += 1
-            root, graph = self._doc.document.state.root, self._doc.document.graph
+            root, graph = self.doc.document.state.root, self.doc.document.graph
             self._texts[self._version] = {
                 path: _Seen(
                     tuple(value.elements.runs(0, len(value.elements))), value.elements, graph
@@ -312,7 +340,7 @@ class OpenDocument:
         return self._version
 
     def _view(self) -> DocumentView:
-        version, document = self._record_version(), self._doc.document
+        version, document = self._record_version(), self.doc.document
         names = {one.key: one.name for one in self._backend.client.record.clients}
         choices = {
             conflict.path: tuple(

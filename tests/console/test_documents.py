@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import weakref
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +14,10 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.documents._sync.synchronizer import Documents
 from dwcp.documents.doc import Doc
-from dwcp_console.documents import OpenDocument, Splice
+from dwcp_console import documents
+from dwcp_console.documents import Assign, OpenDocument, Splice
+from dwcp_gateway.backend import Backend
+from support.client.documents import cluster
 from support.client.members import Members
 
 
@@ -41,3 +48,38 @@ async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() 
     compact()
     with pytest.raises(errors.Refused, match="too old"):
         splice(version, 0, 0, "x")
+
+
+@pytest.mark.slow
+async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(documents, "OPEN_MAX", 4)
+    monkeypatch.setattr(documents, "SYNC_MS", 60_000)
+    async with cluster(tmp_path) as members, members.client(0) as client, asyncio.timeout(120):
+        backend, console = Backend(client, 60_000), documents.Documents()
+        first = await console.open(backend, "a")
+        window, copy = first.versions(backend), weakref.ref(first.doc._owner)
+        await anext(window)
+        for name in "bcd":
+            await console.open(backend, name)
+        editing = asyncio.create_task(first.edit(Assign(("x",), 1)))
+        await asyncio.sleep(0)
+        await console.open(backend, "e")
+        await editing
+        assert [version async for version in window] == [], "its window connects again"
+        del first, window, editing
+
+        again = await console.open(backend, "a")
+        await again.edit(Assign(("y",), 2))
+        async for change in again.doc.changes():
+            if change.view == {"x": 1, "y": 2}:
+                break
+        gc.collect()
+        assert copy() is None
+
+        windows = [(await console.open(backend, name)).versions(backend) for name in "fg"]
+        for one in windows:
+            await anext(one)
+        with pytest.raises(errors.Busy, match="close some windows"):
+            await console.open(backend, "h")

@@ -187,6 +187,16 @@ class Driver:
         self._documents.open(name)
         return Doc(self._documents, name)
 
+    def close_documents(self) -> None:
+        """Drop all documents from memory. `doc` then starts again, as after a restart.
+
+        One cannot be closed alone: members keep it open until the connection ends, and a new copy
+        needs a new session, or its edits could repeat the counters of the old one.
+        """
+        documents, self._documents = self._documents, None
+        if documents is not None:
+            documents.stop()
+
     async def list_documents(
         self, prefix: str, after: str, limit: int, timeout_ms: int | None
     ) -> DocumentList:

@@ -315,7 +315,7 @@ class Doc:
         event = self._owner.listen(self.name)
         seen: tuple[tuple[bytes, ...], int] | None = None
         try:
-            while True:
+            while not self._owner.is_stopped:
                 event.clear()
                 heads = tuple(self.heads)
                 # a compaction can move an edit that came very late
@@ -339,6 +339,8 @@ class Doc:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while not holds():
+                    if self._owner.is_stopped:
+                        raise errors.ClientClosed(f"{self.name!r} was closed: open it again")
                     event.clear()
                     await event.wait()
         except TimeoutError:

@@ -102,6 +102,8 @@ class Documents:
         self._saving: list[tuple[str, Operation]] = []
         self._waiting_for_log: Counter[str] = Counter()
         self._sending: set[asyncio.Task[None]] = set()
+        self._loops: tuple[asyncio.Task[None], ...] = ()
+        self.is_stopped = False
         self._ticks = 0
         self.foreign: set[str] = set()
         """The documents that are still those from before a restore.
@@ -122,8 +124,10 @@ class Documents:
         self._open.add(name)
         self._behind.add(name)
         if len(self._open) == 1:
-            self._hooks.start(self._run(), "dwcp-documents")
-            self._hooks.start(self._follow_forever(), "dwcp-document-strategies")
+            self._loops = (
+                self._hooks.start(self._run(), "dwcp-documents"),
+                self._hooks.start(self._follow_forever(), "dwcp-document-strategies"),
+            )
         self.update_members()
         self._wakeup.set()
         for member, connection in self._connections.items():
@@ -157,6 +161,15 @@ class Documents:
         )
 
         return await conflict_report(self._hooks, name, self._via)
+
+    def stop(self) -> None:
+        """Disconnect, end each `Doc.changes`, and close, while the client keeps running."""
+        self.is_stopped = True
+        for task in (*self._loops, *self._connecting.values()):
+            task.cancel()
+        for name in self._listeners:
+            self._changed(name)
+        self.close()
 
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
