@@ -65,7 +65,9 @@ def test_the_members_guide_works(here: Path) -> None:
         page.run("dwcp admin remove")
         assert "quickstart-1" not in page.run("dwcp admin replace").splitlines()[-1]
         page.sh("dwcp put web/title Hello")
-        page.run("dwcp admin client add", "dwcp admin client export")
+        page.run("dwcp admin client add")
+        assert "the prefix 'web/'" in page.run("dwcp admin client list")
+        page.run("dwcp admin client export")
         assert "Hello" in page.run("dwcp get")
         page.run("dwcp admin client rotate-key", "dwcp admin client revoke")
         assert "warning" not in page.run("dwcp admin anchor", "dwcp admin verify-chain")
