@@ -106,7 +106,7 @@ def test_keys_are_browsed_edited_and_watched(
     page.get_by_label("Folders").uncheck()
     expect(rows).to_have_count(9)
     page.get_by_label("Folders").check()
-    keys.get_by_role("link", name="config/").click()
+    keys.get_by_role("link", name="config/ 7 keys").click()
     expect(keys.get_by_role("status")).to_contain_text("7 keys with this prefix")
     page.get_by_role("searchbox").fill("config/w")
     expect(rows).to_have_text(["web/3 keys"])
