@@ -69,7 +69,7 @@ def _print_addresses(url: str) -> None:
 
 
 class _Actions:
-    """Loads the planner only for a preview: that takes a second, and most gateways need none."""
+    """Loads the planner while a user chooses an action: that takes a second, and few need it."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
@@ -79,10 +79,12 @@ class _Actions:
 
         try:
             spec = yaml.safe_load((self._data_dir / "manifest.yaml").read_bytes())["spec"]
-            return [*offers_by_status(spec, await _read_status(self._data_dir)), Offer("backup")]
+            offers = offers_by_status(spec, await _read_status(self._data_dir))
         except (OSError, yaml.YAMLError, LookupError, TypeError):
             message = f"{self._data_dir} has no readable manifest of a local cluster"
             raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
+        asyncio.get_running_loop().run_in_executor(None, self._load)
+        return [*offers, Offer("backup")]
 
     async def preview(self, action: Action) -> Preview:
         return await (await asyncio.to_thread(self._open)).preview(action)
@@ -91,9 +93,13 @@ class _Actions:
         return await (await asyncio.to_thread(self._open)).apply(action)
 
     def _open(self) -> LocalActions:
+        return self._load()(self._data_dir)
+
+    @staticmethod
+    def _load() -> type[LocalActions]:
         from dwcp_operator.local.actions import LocalActions
 
-        return LocalActions(self._data_dir)
+        return LocalActions
 
 
 async def _read_status(data_dir: Path) -> Mapping[str, Any]:
