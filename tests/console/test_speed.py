@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 from playwright.sync_api import Page, expect
 
@@ -20,6 +21,7 @@ from support.console.crawl import crawl
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
 SHOWN_S_MAX = 0.5
+IDLE_PERCENT = 25
 WITHOUT_LINK = ("#/data?flat=1", "#/data?prefix=flat/04", "#/data?key=")
 PREVIEW = """async (button) => {
     const began = performance.now();
@@ -47,16 +49,22 @@ async def fill(directory: Path) -> None:
         await asyncio.gather(*(document.safe(60_000) for document in documents))
 
 
+def wait_until_idle() -> None:
+    """Chromium starts a process for each blank tab, and that is not the next page's time."""
+    assert any(psutil.cpu_percent(0.2) < IDLE_PERCENT for _ in range(150)), "the machine is busy"
+
+
 def test_every_page_is_shown_within_half_a_second(
     page: Page, cluster: Cluster, tell: Callable[[str], None]
 ) -> None:
     with ThreadPoolExecutor() as thread:  # Playwright has this thread's event loop
         thread.submit(asyncio.run, fill(cluster.root)).result()
-    page.goto(f"{cluster.console}icon.svg")  # the browser starts its processes
+    page.goto(f"{cluster.console}api/clusters")  # the browser starts its processes
     times_s: dict[str, float] = {}
-    for visit in crawl(page, cluster.console, *WITHOUT_LINK, per_kind=4):
+    for visit in crawl(page, cluster.console, *WITHOUT_LINK, per_kind=4, before=wait_until_idle):
         times_s[visit.address] = visit.shown_s
         for button in page.get_by_role("button", name="Preview").all():
+            wait_until_idle()
             times_s[str(button.get_attribute("aria-label"))] = button.evaluate(PREVIEW) / 1000
             page.keyboard.press("Escape")
             expect(page.locator("dialog")).to_have_count(0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from urllib.parse import parse_qs
 
@@ -42,16 +42,23 @@ class Visit:
     requests: list[str]
 
 
-def crawl(page: Page, console: str, *more: str, per_kind: int = 1) -> Iterator[Visit]:
+def crawl(
+    page: Page,
+    console: str,
+    *more: str,
+    per_kind: int = 1,
+    before: Callable[[], None] = lambda: None,
+) -> Iterator[Visit]:
     """Load each page from its address, and yield while it is shown.
 
     Pages with the same name and the same parameters' names are of one kind. `more` are addresses
-    that no link leads to.
+    that no link leads to. `before` is called in a blank tab, before each page.
     """
     page.add_init_script(OBSERVE)
     addresses, kinds = ["#/", *more], Counter[tuple[str, ...]]()
     for address in addresses:
         page.goto("about:blank")
+        before()
         page.goto(console + address)
         shown = page.wait_for_function("() => window.shown", polling=100).json_value()
         assert page.get_by_role("alert").all_inner_texts() == [], address
