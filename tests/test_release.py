@@ -72,7 +72,7 @@ def files_of(wheel: Path) -> set[str]:
 def test_the_wheel_contains_every_package_except_the_simulator(tmp_path: Path) -> None:
     files = files_of(release.build_wheel(tmp_path))
     assert files == packaged_files(*SHIPPED)
-    assert {"dwcp/py.typed", "dwcp_console/static/console.js"} <= files
+    assert {"dwcp/py.typed", "dwcp_console/static/index.html"} <= files
 
 
 @pytest.mark.lint

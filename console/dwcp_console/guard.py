@@ -9,11 +9,13 @@ four things are checked before any handler runs:
 - requests that change data carry a header that other sites' pages can't set;
 - the session cookie is SameSite=Strict, and no script can read it.
 
-The page itself may load scripts, styles and data from this server only.
+The page itself may run only its own script and style, and load data from this server only.
 """
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import ipaddress
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
@@ -28,9 +30,7 @@ HEADERS: Final = {
     "Content-Security-Policy": "; ".join(
         (
             "default-src 'none'",
-            "script-src 'self'",
-            "style-src 'self'",
-            "img-src 'self'",
+            "img-src data:",
             "connect-src 'self'",
             "base-uri 'none'",
             "form-action 'none'",
@@ -48,6 +48,15 @@ HEADERS: Final = {
 _SAFE: Final = ("GET", "HEAD")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+def page_headers(page: bytes) -> dict[str, str]:
+    """HEADERS, with a policy that allows the page's script and its style by their hashes."""
+    policy = HEADERS["Content-Security-Policy"]
+    for tag in ("script", "style"):
+        text = page.partition(f"<{tag}>".encode())[2].partition(f"</{tag}>".encode())[0]
+        policy += f"; {tag}-src 'sha256-{base64.b64encode(hashlib.sha256(text).digest()).decode()}'"
+    return HEADERS | {"Content-Security-Policy": policy}
 
 
 def refusal(request: web.Request, names: Collection[str]) -> str | None:

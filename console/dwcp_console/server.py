@@ -1,6 +1,6 @@
 """The console's routes: the page, sign-in, and the page's API.
 
-    GET  /console/                 the page; beside it console.js, console.css and icon.svg
+    GET  /console/                 the page, with its script and style
     GET  /console/api/session      who is signed in, and what they may do
     POST /console/api/login, logout
     GET  /console/api/overview     the overview, live; ?span=SECONDS&member=NAME choose its charts
@@ -14,7 +14,7 @@
     GET  /console/api/evidence     proofs that members lied
     GET  /console/api/actions      the changes of the cluster that the user can make
     POST /console/api/preview, apply
-    GET  /console/api/site, clusters
+    GET  /console/api/clusters     on Kubernetes, the clusters to choose from
 
 Live data comes as server-sent events. On Kubernetes, ?cluster=NAMESPACE/NAME names the cluster.
 """
@@ -24,7 +24,6 @@ from __future__ import annotations
 import asyncio
 import gzip
 import hashlib
-import mimetypes
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -43,7 +42,7 @@ from dwcp_console import keys
 from dwcp_console.actions import Action
 from dwcp_console.documents import DocumentEdit, document_names
 from dwcp_console.evidence import proofs
-from dwcp_console.guard import HEADERS, Handler, end_session, refusal, set_session
+from dwcp_console.guard import HEADERS, Handler, end_session, page_headers, refusal, set_session
 from dwcp_console.history import SPANS_S
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import Site, method_of
@@ -99,7 +98,7 @@ class Console:
         self._site = site
         self._backend = site.backend
         self._documents = site.documents
-        self._files = _load_files()
+        self._page, self._page_headers = _load_page(kubernetes=site.kubernetes)
 
     def application(self) -> web.Application:
         """The aiohttp application, to be mounted at PREFIX."""
@@ -126,9 +125,8 @@ class Console:
         get("/api/actions", self._actions)
         post("/api/preview", self._preview)
         post("/api/apply", self._apply)
-        get("/api/site", self._describe_site)
         get("/api/clusters", self._clusters)
-        get("/{name:[a-z.-]*}", self._file)
+        get("/", self._show_page)
         return app
 
     async def _run_site(self, _app: web.Application) -> AsyncIterator[None]:
@@ -166,25 +164,18 @@ class Console:
 
     # --- the page and sign-in ------------------------------------------------------------------
 
-    async def _file(self, request: web.Request) -> web.Response:
-        file = self._files.get(request.match_info["name"] or "index.html")
-        if file is None:
-            raise web.HTTPNotFound
-        body, kind, tag = file
-        headers = HEADERS | {"ETag": tag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
-        if request.headers.get("If-None-Match") == tag:
+    async def _show_page(self, request: web.Request) -> web.Response:
+        body, headers = self._page, self._page_headers
+        if request.headers.get("If-None-Match") == headers["ETag"]:
             return web.Response(status=304, headers=headers)
         if "gzip" in request.headers.get("Accept-Encoding", ""):
-            headers["Content-Encoding"] = "gzip"
+            headers = headers | {"Content-Encoding": "gzip"}
         else:
             body = gzip.decompress(body)
-        return web.Response(body=body, headers=headers, content_type=kind, charset="utf-8")
+        return web.Response(body=body, headers=headers, content_type="text/html", charset="utf-8")
 
     async def _session(self, request: web.Request) -> web.Response:
         return _json(await self._site.session(request))
-
-    async def _describe_site(self, _request: web.Request) -> web.Response:
-        return _json({"kubernetes": self._site.kubernetes})
 
     async def _clusters(self, request: web.Request) -> web.Response:
         return _json(await self._site.clusters(request))
@@ -291,15 +282,14 @@ class Console:
         return _json({"message": await (await self._site.actions(request)).apply(wanted)})
 
 
-def _load_files() -> dict[str, tuple[bytes, str, str]]:
-    """The built page by name: compressed bytes, media type and entity tag."""
-    by_name = {}
-    for file in files(__package__).joinpath("static").iterdir():
-        data = file.read_bytes()
-        kind = mimetypes.guess_type(file.name)[0] or "application/octet-stream"
-        tag = f'"{hashlib.sha256(data).hexdigest()[:32]}"'
-        by_name[file.name] = gzip.compress(data, mtime=0), kind, tag
-    return by_name
+def _load_page(*, kubernetes: bool) -> tuple[bytes, dict[str, str]]:
+    """The built page, compressed, and its headers."""
+    page = files(__package__).joinpath("static", "index.html").read_bytes()
+    if kubernetes:
+        page = page.replace(b'data-site="gateway"', b'data-site="kubernetes"')
+    tag = f'"{hashlib.sha256(page).hexdigest()[:32]}"'
+    caching = {"ETag": tag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
+    return gzip.compress(page, mtime=0), page_headers(page) | caching
 
 
 async def _stream(

@@ -1,6 +1,6 @@
 // Calls to the server, and hooks that keep their answers.
 
-import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { useCallback, useLayoutEffect, useRef, useState } from "preact/hooks";
 
 const RETRY_MS = 1500;
 
@@ -121,7 +121,7 @@ export function useStream<T>(path: string | null, take: (item: T) => void) {
   const [problem, setProblem] = useState<string | null>(null);
   const latest = useRef(take);
   latest.current = take;
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (path === null) return;
     let source: EventSource | undefined;
     let timer = 0;

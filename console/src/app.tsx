@@ -1,6 +1,6 @@
 // The frame around all pages: who is signed in, which cluster, and whether figures are fresh.
 
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { Actions } from "./actions";
 import { CLUSTER, call, useLoaded } from "./api";
 import { Clusters } from "./clusters";
@@ -15,33 +15,32 @@ import { Users } from "./users";
 
 const PAGES = { overview: "Overview", data: "Data", documents: "Documents", users: "Users", evidence: "Evidence", actions: "Actions" };
 const RETRY_MS = 3000;
+const KUBERNETES = document.body.dataset.site === "kubernetes";
 
 export function App() {
-  const site = useLoaded<{ kubernetes: boolean }>("site");
   const session = useLoaded<Session>("session");
   const [out, setOut] = useState(false);
-  useEffect(() => {
+  useLayoutEffect(() => {
     const leave = () => setOut(true);
     window.addEventListener("signed-out", leave);
     return () => window.removeEventListener("signed-out", leave);
   }, []);
   useEffect(() => {
-    if (out || !(site.problem || session.problem)) return;
-    const timer = window.setTimeout(site.problem ? site.reload : session.reload, RETRY_MS);
+    if (out || !session.problem) return;
+    const timer = window.setTimeout(session.reload, RETRY_MS);
     return () => window.clearTimeout(timer);
   });
-  if (!site.value) return site.problem ? <Notice>{site.problem}</Notice> : null;
-  if (out) return <SignIn kubernetes={site.value.kubernetes} />;
-  return <Frame session={session.value} problem={session.problem} kubernetes={site.value.kubernetes} />;
+  return out ? <SignIn /> : <Frame session={session.value} problem={session.problem} />;
 }
 
-/** The session needs a quorum. The overview doesn't wait for it, because it matters most when there is none. */
-function Frame({ session, problem, kubernetes }: { session: Session | null; problem: string | null; kubernetes: boolean }) {
+/** The session needs a quorum, so pages don't wait for it. The overview matters most when there is none. */
+function Frame({ session, problem }: { session: Session | null; problem: string | null }) {
   const route = useRoute();
   const main = useRef<HTMLElement>(null);
-  const page = kubernetes && !CLUSTER ? "clusters" : route.page in PAGES ? (route.page as keyof typeof PAGES) : "overview";
+  const page = KUBERNETES && !CLUSTER ? "clusters" : route.page in PAGES ? (route.page as keyof typeof PAGES) : "overview";
   const cluster = session?.cluster ?? CLUSTER ?? "";
   const needsClient = page === "data" || page === "documents" || page === "users";
+  const refused = problem !== null || session?.client === "";
   useEffect(() => {
     document.title = `${page === "clusters" ? "Clusters" : PAGES[page]} · ${cluster || "DWCP"}`;
   }, [page, cluster]);
@@ -57,11 +56,11 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
       </a>
       <header class="bar">
         <a class="brand" href="#/">
-          <img src="icon.svg" alt="" width="22" height="22" />
+          <Logo size={22} />
           <span>{cluster || "DWCP"}</span>
         </a>
         <nav aria-label="Pages">
-          {kubernetes && (
+          {KUBERNETES && (
             <a href="./" aria-current={page === "clusters" ? "page" : undefined}>
               Clusters
             </a>
@@ -76,18 +75,25 @@ function Frame({ session, problem, kubernetes }: { session: Session | null; prob
       </header>
       <main id="main" ref={main} tabIndex={-1}>
         {page === "clusters" && <Clusters route={route} />}
-        {needsClient && !session?.client && <h1>{PAGES[page]}</h1>}
-        {needsClient && !session && !problem && <Loading />}
+        {needsClient && refused && <h1>{PAGES[page]}</h1>}
         {needsClient && problem && <Notice>{problem} This page tries again by itself.</Notice>}
         {needsClient && session?.client === "" && <Notice tone="info">You need the right to read the Secret of one of this cluster’s clients.</Notice>}
         {page === "overview" && <Overview route={route} />}
-        {page === "data" && session?.client && <Data route={route} session={session} />}
-        {page === "documents" && session?.client && <Documents route={route} />}
-        {page === "users" && session?.client && <Users session={session} />}
+        {page === "data" && !refused && <Data route={route} session={session} />}
+        {page === "documents" && !refused && <Documents route={route} />}
+        {page === "users" && !refused && (session ? <Users session={session} /> : <Loading />)}
         {page === "evidence" && <Evidence />}
         {page === "actions" && <Actions />}
       </main>
     </>
+  );
+}
+
+function Logo({ size }: { size: number }) {
+  return (
+    <svg width={size} height={size} aria-hidden="true">
+      <use href="#logo" />
+    </svg>
   );
 }
 
@@ -108,7 +114,7 @@ function Who({ session }: { session: Session }) {
   );
 }
 
-function SignIn({ kubernetes }: { kubernetes: boolean }) {
+function SignIn() {
   const [problem, setProblem] = useState<string | null>(null);
   const send = async (event: SubmitEvent) => {
     event.preventDefault();
@@ -122,20 +128,20 @@ function SignIn({ kubernetes }: { kubernetes: boolean }) {
   };
   return (
     <main class="alone">
-      <img src="icon.svg" alt="" width="40" height="40" />
+      <Logo size={40} />
       <h1>Sign in</h1>
       <form onSubmit={send}>
-        {!kubernetes && (
+        {!KUBERNETES && (
           <label>
             Name
             <input name="name" required autocomplete="username" autofocus />
           </label>
         )}
         <label>
-          {kubernetes ? "Kubernetes token" : "Password"}
-          <input name="password" type="password" autocomplete={kubernetes ? "off" : "current-password"} autofocus={kubernetes} />
+          {KUBERNETES ? "Kubernetes token" : "Password"}
+          <input name="password" type="password" autocomplete={KUBERNETES ? "off" : "current-password"} autofocus={KUBERNETES} />
         </label>
-        {kubernetes && (
+        {KUBERNETES && (
           <p class="hint">
             You get the rights of this token. For a ServiceAccount, run <code>kubectl create token NAME</code>.
           </p>

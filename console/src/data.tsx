@@ -16,7 +16,7 @@ const FEED_MAX = 100;
 /** What the address says. `prefix` is text (see keyText); `start` and `key` are hexadecimal. */
 type Place = Record<"prefix" | "flat" | "start" | "key", string | null>;
 
-export function Data({ route, session }: { route: Route; session: Session }) {
+export function Data({ route, session }: { route: Route; session: Session | null }) {
   const view = route.query.get("view") === "leases" ? "leases" : "keys";
   return (
     <>
@@ -36,13 +36,13 @@ export function Data({ route, session }: { route: Route; session: Session }) {
   );
 }
 
-function Keys({ route, session }: { route: Route; session: Session }) {
+function Keys({ route, session }: { route: Route; session: Session | null }) {
   const [prefix, flat, start, key] = ["prefix", "flat", "start", "key"].map((name) => route.query.get(name));
   const place = { prefix, flat, start, key } as Place;
   const bytes = keyBytes(prefix ?? "");
   const hex = hexOf(bytes);
   const { value: page, problem, busy, reload } = useLatest<Listing>(`keys?prefix=${hex}&start=${start ?? ""}${flat ? "&flat" : ""}`);
-  const barred = problem !== null && !mayList(session, bytes);
+  const barred = problem !== null && session !== null && !mayList(session, bytes);
   const { live, changed, feed, turn } = useFeed(barred ? null : hex);
   useEffect(() => {
     if (turn > 0) reload();
@@ -90,8 +90,8 @@ function Keys({ route, session }: { route: Route; session: Session }) {
               <Rights rights={session.rights} linked />
             </div>
           )}
-          {problem && !barred && <Notice>{problem}</Notice>}
-          {!page && !problem && <Loading />}
+          {problem && session && !barred && <Notice>{problem}</Notice>}
+          {!page && !(problem && session) && <Loading />}
           {page && <Rows page={page} place={place} busy={busy} changed={changed} />}
         </KeepsFocus>
         {!barred && <Feed feed={feed} />}

@@ -1,4 +1,5 @@
 // Numbers, times and bytes as people read them.
+// Without Intl, because browsers load its tables at the first use, which delays the first content.
 
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
@@ -17,6 +18,7 @@ export function base64Of(data: string | Uint8Array): string {
 /** A key as text, with \xNN for each byte that is not a visible character. `keyBytes` reverses it. */
 export function keyText(key: string | Uint8Array): string {
   const bytes = typeof key === "string" ? bytesOf(key) : key;
+  if (bytes.every((byte) => byte >= 0x20 && byte < 0x7f && byte !== 0x5c)) return decoder.decode(bytes);
   let text = "";
   for (let at = 0; at < bytes.length; ) {
     const first = bytes[at]!;
@@ -70,7 +72,7 @@ export function size(bytes: number | null | undefined): string {
 }
 
 export function count(number: number | null | undefined): string {
-  return number?.toLocaleString("en-US") ?? "–";
+  return number?.toString().replace(/\B(?=(\d{3})+$)/g, ",") ?? "–";
 }
 
 export function milliseconds(ms: number | null): string {
@@ -89,11 +91,13 @@ export function duration(ms: number): string {
 }
 
 export function clock(ms: number): string {
-  return new Date(ms).toLocaleTimeString("en-GB");
+  const date = new Date(ms);
+  return [date.getHours(), date.getMinutes(), date.getSeconds()].map((part) => `${part}`.padStart(2, "0")).join(":");
 }
 
 export function day(ms: number): string {
-  return new Date(ms).toLocaleDateString("en-GB", { day: "numeric", month: "short", year: "numeric" });
+  const [, month, date, year] = new Date(ms).toDateString().split(" ");
+  return `${Number(date)} ${month} ${year}`;
 }
 
 export function plural(number: number, one: string, many = `${one}s`): string {

@@ -29,7 +29,7 @@ function isCut(row: Row): boolean {
 }
 
 /** The panel beside the list. An empty `hex` is a new key. The key is loaded again when `turn` changes. */
-export function Detail({ hex, place, session, turn }: { hex: string; place: Place; session: Session; turn: number }) {
+export function Detail({ hex, place, session, turn }: { hex: string; place: Place; session: Session | null; turn: number }) {
   const frame = useRef<HTMLDivElement>(null);
   useEffect(() => {
     if (!frame.current?.contains(document.activeElement)) frame.current?.focus();
@@ -90,7 +90,7 @@ function Close({ close }: { close: () => void }) {
   );
 }
 
-function OldKey(props: { hex: string; session: Session; close: () => void; turn: number }) {
+function OldKey(props: { hex: string; session: Session | null; close: () => void; turn: number }) {
   const { value: entry, problem, reload } = useLatest<Entry>(`key?key=${props.hex}`);
   const [draft, setDraft] = useState<Draft | null>(null);
   const first = useRef(props.turn);
@@ -103,9 +103,9 @@ function OldKey(props: { hex: string; session: Session; close: () => void; turn:
   return (
     <Panel title={keyText(name)} class="detail keyed" aside={<Close close={props.close} />}>
       {problem && <Notice>{problem}</Notice>}
-      {!entry && !problem && <Loading />}
-      {entry && <Editor entry={entry} draft={draft} type={type} writable={writable} reload={reload} />}
-      {entry && <History entry={entry} restore={writable ? type : null} />}
+      {!(entry && props.session) && !problem && <Loading />}
+      {entry && props.session && <Editor entry={entry} draft={draft} type={type} writable={writable} reload={reload} />}
+      {entry && props.session && <History entry={entry} restore={writable ? type : null} />}
     </Panel>
   );
 }

@@ -7,7 +7,7 @@ import { Loading, Notice, Panel, Scroll, Sign } from "./parts";
 import { may } from "./rights";
 import type { Lease, Session } from "./types";
 
-export function Leases({ session }: { session: Session }) {
+export function Leases({ session }: { session: Session | null }) {
   const { value: leases, problem, busy, reload } = useLoaded<{ count: number; rows: Lease[] }>("leases");
   const rows = leases?.rows ?? [];
   const [failed, setFailed] = useState<string | null>(null);
@@ -29,7 +29,7 @@ export function Leases({ session }: { session: Session }) {
     <Panel title="Leases" aside={<span>keys that end unless they are kept alive</span>}>
       {(problem ?? failed) && <Notice>{problem ?? failed}</Notice>}
       {busy && <Loading />}
-      {leases?.count === 0 && <p class="empty">There are no leases{session.admin ? "" : " whose keys you may read"}.</p>}
+      {leases?.count === 0 && <p class="empty">There are no leases{session?.admin === false && " whose keys you may read"}.</p>}
       {leases && leases.count > 0 && (
         <p class="count">
           {plural(leases.count, "lease")}

@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { useEffect } from "preact/hooks";
-import { useLoaded } from "./api";
+import { type Loaded, useLoaded } from "./api";
 import { count, day, duration, plural, size } from "./format";
 import { Sign, type Tone } from "./parts";
 import type { Maintenance as Known, Member, Store, Update } from "./types";
@@ -11,12 +11,17 @@ const REFRESH_MS = 10_000;
 /** As NEARLY_FULL_PERCENT of the operator. */
 const NEARLY_FULL = 0.75;
 
-export function Maintenance({ update }: { update: Update }) {
-  const { value: known, problem, reload } = useLoaded<Known>("maintenance");
+/** The last backup and the certificates, kept current. */
+export function useMaintenance(): Loaded<Known> {
+  const loaded = useLoaded<Known>("maintenance");
   useEffect(() => {
-    const timer = window.setInterval(() => document.hidden || reload(), REFRESH_MS);
+    const timer = window.setInterval(() => document.hidden || loaded.reload(), REFRESH_MS);
     return () => window.clearInterval(timer);
   }, []);
+  return loaded;
+}
+
+export function Maintenance({ update, loaded: { value: known, problem } }: { update: Update; loaded: Loaded<Known> }) {
   const pending = (title: string) => <Fact title={title} text={problem ? "Unknown" : "…"}>{problem}</Fact>;
   return (
     <section class="panel" aria-label="Maintenance" aria-busy={!known && !problem}>

@@ -6,7 +6,7 @@ import { type Banner, banners, health } from "./conditions";
 import { count, duration, milliseconds } from "./format";
 import { History } from "./history";
 import { LinkTable, Links } from "./links";
-import { Maintenance } from "./maintenance";
+import { Maintenance, useMaintenance } from "./maintenance";
 import { MemberPage, Members } from "./members";
 import { Command, Notice, Panel, Prose, Scroll, Sign } from "./parts";
 import type { Route } from "./route";
@@ -21,6 +21,7 @@ export function Overview({ route }: { route: Route }) {
   const [last, setLast] = useState<{ update: Update; member: string; heardMs: number } | null>(null);
   const path = `overview?span=${seconds}&member=${encodeURIComponent(member)}`;
   const { problem } = useStream<Update>(path, (update) => setLast({ update, member, heardMs: Date.now() }));
+  const maintenance = useMaintenance();
   const shown = useRef(member);
   useEffect(() => {
     if (shown.current !== member) document.getElementById("main")?.focus();
@@ -39,7 +40,7 @@ export function Overview({ route }: { route: Route }) {
         <>
           <Health update={update} />
           <Banners items={banners(update.conditions, CLUSTER)} />
-          <Maintenance update={update} />
+          <Maintenance update={update} loaded={maintenance} />
           <History update={update} span={span} />
           <div class="columns">
             <div>

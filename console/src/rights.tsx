@@ -4,7 +4,9 @@ import { bytesOf, hexOf, keyText } from "./format";
 import { link } from "./route";
 import type { Right, Session } from "./types";
 
-export function may(session: Session, what: "read" | "write", key: Uint8Array): boolean {
+/** False while the session is unknown. */
+export function may(session: Session | null, what: "read" | "write", key: Uint8Array): boolean {
+  if (session === null) return false;
   return session.rights === null || session.rights.some((right) => right[what] && covers(right, key));
 }
 

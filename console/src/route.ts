@@ -1,6 +1,6 @@
 // Pages are named after the hash: #/data?prefix=web/
 
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 export interface Route {
   page: string;
@@ -14,7 +14,7 @@ function current(): Route {
 
 export function useRoute(): Route {
   const [route, setRoute] = useState(current);
-  useEffect(() => {
+  useLayoutEffect(() => {
     const follow = () => setRoute(current());
     window.addEventListener("hashchange", follow);
     return () => window.removeEventListener("hashchange", follow);

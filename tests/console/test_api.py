@@ -35,7 +35,7 @@ async def events(answer: aiohttp.ClientResponse) -> AsyncIterator[Any]:
 
 async def test_the_page_and_the_overview_are_served(http: aiohttp.ClientSession) -> None:
     async with http.get("./") as page:
-        assert "console.js" in await page.text()
+        assert 'data-site="gateway"' in await page.text()
     async with http.get("api/overview") as answer:
         async for update in events(answer):
             states = [member["state"] for member in update["overview"]["members"]]

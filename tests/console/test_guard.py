@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from dwcp_console.guard import HEADER, HEADERS, refusal
+from dwcp_console.guard import HEADER, page_headers, refusal
 
 HERE = "127.0.0.1:2379"
 
@@ -31,7 +31,7 @@ def test_pages_of_other_sites_are_refused() -> None:
     assert not refused(Sec_Fetch_Site="same-origin", Origin=f"http://{HERE}")
     for site in ("cross-site", "same-site"):
         assert refused(Sec_Fetch_Site=site)
-        assert refused(path="/console/console.js", Sec_Fetch_Site=site)
+        assert refused(path="/console/", Sec_Fetch_Site=site)
     assert refused(Origin="http://127.0.0.1:3000"), "another port is another origin"
     assert refused(Origin="null")
 
@@ -49,7 +49,8 @@ def test_changes_need_a_header_that_forms_cannot_send() -> None:
 
 
 def test_the_policy_allows_this_server_only() -> None:
-    policy = HEADERS["Content-Security-Policy"]
+    policy = page_headers(b"<style>a</style><script></script>")["Content-Security-Policy"]
     assert "default-src 'none'" in policy
+    assert "script-src 'sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU='" in policy
     assert "unsafe" not in policy
     assert "http" not in policy

@@ -56,7 +56,7 @@ def _methods(need: Need, **services: str) -> dict[str, Need]:
 
 
 NEEDS: Final = {
-    **_methods(Need.ANYONE, Auth="Authenticate", Console="page site login logout"),
+    **_methods(Need.ANYONE, Auth="Authenticate", Console="page login logout"),
     **_methods(Need.LAST_KNOWN_USER, Console="overview maintenance evidence"),
     **_methods(Need.ANYONE, Health="Check Watch"),
     **_methods(

@@ -19,7 +19,7 @@ async def test_the_key_is_in_no_cookie_and_in_no_answer_to_a_stranger() -> None:
     server = asyncio.create_task(serve_personal("/none", "shop", "demo", 0, ready.set_result))
     url = await asyncio.wait_for(ready, 30)
     key = urlsplit(url).path.strip("/")
-    paths = {"": 200, "api/site": 200, "/": 403, "/console/api/site": 404, f"/{key[1:]}/": 404}
+    paths = {"": 200, "api/login": 405, "/": 403, "/console/": 404, f"/{key[1:]}/": 404}
     async with aiohttp.ClientSession() as http:
         for path, status in paths.items():
             async with http.get(urljoin(url, path)) as response:

@@ -80,7 +80,7 @@ async def test_every_route_of_the_console_is_checked(tmp_path: Path, *, file: bo
         for route in console.application().router.routes():
             assert route.resource is not None
             _, is_api, name = route.resource.canonical.partition("/api/")
-            if not is_api or route.method == "HEAD" or name in ("login", "logout", "site"):
+            if not is_api or route.method == "HEAD" or name in ("login", "logout"):
                 continue
             body: object = {} if route.method == "POST" else None
             statuses = []
