@@ -28,7 +28,7 @@ window.whenShown = async (selector) => {
     await new Promise((painted) => requestAnimationFrame(() => setTimeout(painted)));
     return { ms: performance.now(), requests };
 };
-whenShown("main section, main [role=alert]").then((shown) => (window.shown = shown));
+window.shown = whenShown("main section, main [role=alert]");
 """
 LINKS = """[...document.querySelectorAll('a[href^="#/"]')].map((a) => a.getAttribute('href'))"""
 
@@ -60,7 +60,8 @@ def crawl(
         page.goto("about:blank")
         before()
         page.goto(console + address)
-        shown = page.wait_for_function("() => window.shown", polling=100).json_value()
+        # Not `wait_for_function`: it runs a large script of Playwright in the page that is timed.
+        shown = page.evaluate("window.shown")
         assert page.get_by_role("alert").all_inner_texts() == [], address
         for link in page.evaluate(LINKS):
             name, _, query = link.partition("?")
