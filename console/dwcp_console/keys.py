@@ -41,7 +41,7 @@ from dwcp.wire.operations import (
 from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.backend import Backend
 
-PAGE_MAX: Final = 100
+PAGE_MAX: Final = 50
 HISTORY_MAX: Final = 100
 CHANGES_MAX: Final = 100
 """Of a revision with more changes, the page gets only the last ones."""

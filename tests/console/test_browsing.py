@@ -41,7 +41,7 @@ async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
         assert (top["count"], top["rows"][0]["count"], len(top["rows"])) == (5001, 5000, 2)
         assert [row["count"] for row in (await shown("keys?prefix=662f"))["rows"]] == [1000] * 5
         last = await shown(f"keys?prefix=662f&flat&start={b'f/4/0899'.hex()}")
-        assert (len(last["rows"]), last["following"]) == (100, b64("f/4/0999"))
+        assert (len(last["rows"]), last["following"]) == (50, b64("f/4/0949"))
         (row,) = (await shown("leases"))["rows"]
         assert (len(row["keys"]), row["moreKeys"]) == (5, True)
         new, old = (await shown("key?key=6b6579"))["history"]
