@@ -16,7 +16,7 @@ from dwcp.wire.documents.strategies import StrategyName
 from dwcp.wire.members.switch import Switch
 from dwcp.wire.operations import Operation, RangeRequest
 from dwcp_gateway.services.methods import METHODS
-from dwcp_replica.store.kv import mvcc
+from dwcp_replica.store.kv import ranges
 from support.fuzzer import differences
 from support.fuzzer.report import Report
 from support.fuzzer.rounds import run_round
@@ -66,13 +66,13 @@ def test_documents_take_every_kind_of_edit_and_strategy() -> None:
 def test_the_fuzzer_finds_a_limit_that_is_too_large_for_islice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    fetch_max = mvcc._fetch_max
+    fetch_max = ranges._fetch_max
 
     def one_more(request: RangeRequest) -> int | None:
         return fetch_max(request) and request.limit + 1
 
-    monkeypatch.setattr(mvcc, "_fetch_max", one_more)
-    assert "exception: ValueError in mvcc.py:_gather" in short_run(STORE).findings
+    monkeypatch.setattr(ranges, "_fetch_max", one_more)
+    assert "exception: ValueError in ranges.py:_gather" in short_run(STORE).findings
 
 
 @pytest.mark.slow

@@ -68,7 +68,11 @@ TOMBSTONE_BYTES: Final = 160
 """What the deletion of a key adds, besides a third copy of the key."""
 LEASE_BYTES: Final = 512
 """A lease with the votes of seven members."""
+VERSION_OVERHEAD_BYTES: Final = 64
+"""The size of a version in an answer, besides its key and value."""
 
+LAST: Final = 2**32
+"""Higher than any position in a revision."""
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
 
@@ -225,3 +229,13 @@ def key_value(key: bytes, version: Version) -> KeyValue:
         version.value,
         version.lease,
     )
+
+
+def stored_bytes(kv: KeyValue) -> int:
+    """The size of one version, as it counts towards the size of an answer."""
+    return version_bytes(kv.key, kv.value)
+
+
+def version_bytes(key: bytes, value: bytes) -> int:
+    """Like `stored_bytes`, from the key and the value."""
+    return len(key) + len(value) + VERSION_OVERHEAD_BYTES

@@ -33,7 +33,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import Store, failures
 from dwcp_replica.store.failed_steps import PAUSE_MS, OverruledError
-from dwcp_replica.store.kv import mvcc
+from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.machine import Moment
 from dwcp_replica.store.modes import ModeTable
@@ -102,7 +102,7 @@ def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
     operation: Operation, bug: pytest.MonkeyPatch
 ) -> None:
     """The later operations use all caches. Their answers are part of the digest."""
-    bug.setattr(mvcc, "COUNTED_MAX", 0)  # counts use the index
+    bug.setattr(ranges, "COUNTED_MAX", 0)  # counts use the index
     count = RangeRequest(b"\0", b"\0", count_only=True)
     failed = 0
     for fails_at in itertools.count(1):
@@ -192,7 +192,7 @@ def test_an_exception_that_depends_on_the_member_stops_it(error: Exception) -> N
 def test_an_exception_in_a_query_fails_only_that_read(bug: pytest.MonkeyPatch) -> None:
     log = Log()
     before = log.store.digest()
-    fail_after(bug, Mvcc, "_fetch")
+    fail_after(bug, ranges.Ranges, "_fetch")
     _, results = log.store.read(ALICE.public_key, (RangeRequest(b"a"), EVERYTHING, EVERYTHING))
     assert decode_results(results) == (RangeResponse(), failures.INTERNAL, Deferred())
     assert (log.store.digest(), len(log.errors)) == (before, 1)

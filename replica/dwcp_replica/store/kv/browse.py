@@ -25,7 +25,9 @@ from dwcp.wire.operations import (
     Preview,
 )
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.mvcc import COUNTED_MAX, VERSION_OVERHEAD_BYTES, Mvcc, stored_bytes
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.ranges import COUNTED_MAX
+from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
 READ_BYTES_MAX: Final = 16 * 1024**2
 """An answer ends early once the values that were read for it have this size."""
@@ -40,7 +42,7 @@ def browse(
 
 
 def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
-    count = keys.count(request.prefix, prefix_end(request.prefix))
+    count = keys.ranges.count(request.prefix, prefix_end(request.prefix))
     entries: list[Preview | Folder] = []
     read_bytes = 0
     for kv, folder in _first_keys(keys, request):
@@ -48,7 +50,7 @@ def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
             return ListResponse(tuple(entries), count, folder or kv.key)
         read_bytes += len(kv.value)
         if folder:
-            inside = keys.count(folder, prefix_end(folder), use_index=count > COUNTED_MAX)
+            inside = keys.ranges.count(folder, prefix_end(folder), use_index=count > COUNTED_MAX)
             entries.append(Folder(folder, inside))
         else:
             entries.append(_preview(kv))

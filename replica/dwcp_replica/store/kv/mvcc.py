@@ -11,13 +11,8 @@ layout.py describes the records.
 
 from __future__ import annotations
 
-import itertools
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from heapq import merge
-from itertools import islice
-from operator import itemgetter
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 from msgspec import structs
 
@@ -42,10 +37,12 @@ from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps, put_run
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
+from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.recent_writes import RecentWrites
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
+    LAST,
     LEASE,
     LIVE,
     Event,
@@ -58,113 +55,18 @@ from dwcp_replica.store.layout import (
     encode,
     key_value,
     signed,
+    stored_bytes,
+    version_bytes,
 )
 from dwcp_replica.store.meter import SEEK_UNITS, WRITE_UNITS, Meter
 from dwcp_replica.store.undo import UndoRecords
 
-VERSION_OVERHEAD_BYTES: Final = 64
-"""The size of a version in an answer, besides its key and value."""
 SLICE_BYTES_MAX: Final = 8 * 1024**2
 """`collect` stops after this many bytes of events."""
 
-COUNTED_MAX: Final = 2000
-"""Up to this many keys are counted one by one."""
-COUNTED_PER_UNIT: Final = 4
-"""Counting keys without their values is this much cheaper than reading them."""
-
-HELD_BYTES_MAX: Final = 32 * 1024**2
-"""A read holds at most about this much in memory, however large its range is."""
-
-_SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
-    "KEY": lambda kv: kv.key,
-    "VERSION": lambda kv: kv.version,
-    "CREATE": lambda kv: kv.create_revision,
-    "MOD": lambda kv: kv.mod_revision,
-    "VALUE": lambda kv: kv.value,
-}
-_LAST: Final = 2**32
-"""Higher than any position in a revision."""
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
 _decode_event = decoder(Event)
-
-
-def stored_bytes(kv: KeyValue) -> int:
-    """The size of one version, as it counts towards the size of an answer."""
-    return _version_bytes(kv.key, kv.value)
-
-
-def _version_bytes(key: bytes, value: bytes) -> int:
-    return len(key) + len(value) + VERSION_OVERHEAD_BYTES
-
-
-def _is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
-    return (
-        (request.max_mod_revision != 0 and kv.mod_revision > request.max_mod_revision)
-        or (request.min_mod_revision != 0 and kv.mod_revision < request.min_mod_revision)
-        or (request.max_create_revision != 0 and kv.create_revision > request.max_create_revision)
-        or (request.min_create_revision != 0 and kv.create_revision < request.min_create_revision)
-    )
-
-
-def _is_filtered(request: RangeRequest) -> bool:
-    return bool(
-        request.min_mod_revision
-        or request.max_mod_revision
-        or request.min_create_revision
-        or request.max_create_revision
-    )
-
-
-def _fetch_max(request: RangeRequest) -> int | None:
-    """The number of keys to read before sorting: one more than the limit, to know about `more`.
-
-    None means all. As in etcd, a sort target without a sort order only sorts the keys within the
-    limit.
-    """
-    if request.count_only:
-        return 0
-    needs_all = request.sort_order != "NONE" or _is_filtered(request)
-    if request.limit <= 0 or (needs_all and request.sort_target != "KEY"):
-        return None
-    return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
-
-
-def _is_reversed(request: RangeRequest) -> bool:
-    return request.sort_order == "DESCEND" and request.sort_target == "KEY"
-
-
-def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
-    """Sort the keys as requested. Equal ones stay in ascending key order, even if descending."""
-    if request.sort_order == "NONE" and request.sort_target == "KEY":
-        return kvs
-    return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
-
-
-def _gather(
-    kvs: Iterator[KeyValue], request: RangeRequest
-) -> tuple[list[KeyValue] | None, int, bool]:
-    """Keep the keys that may be part of the answer, or None if they are too large.
-
-    Also returns how many keys it took from `kvs`, and whether these are all.
-    """
-    fetch_max, counter = _fetch_max(request), itertools.count()
-    wanted: Iterator[KeyValue] = map(itemgetter(0), zip(kvs, counter, strict=False))
-    if _is_filtered(request):
-        wanted = (kv for kv in wanted if not _is_pruned(kv, request))
-    drops_values = request.keys_only and request.sort_target != "VALUE"
-    kept: list[KeyValue] = []
-    size_bytes = 0
-    for kv in islice(wanted, fetch_max):
-        kept.append(structs.replace(kv, value=b"") if drops_values else kv)
-        size_bytes += stored_bytes(kept[-1])
-        if size_bytes > HELD_BYTES_MAX:
-            if request.limit > 0:
-                kept = _sorted(kept, request)[: request.limit + 1]
-                size_bytes = sum(map(stored_bytes, kept))
-            if size_bytes > HELD_BYTES_MAX // 2:
-                return None, 0, True
-    return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
 
 def _first_events(
@@ -193,6 +95,7 @@ class Mvcc:
         self._sub = 0
         self._event_log = EventLog(records)
         self._index = KeyIndex(records)
+        self.ranges = Ranges(self, records, self._index)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
 
@@ -205,6 +108,11 @@ class Mvcc:
     def revision(self) -> int:
         """The newest completed revision."""
         return self.head.revision
+
+    @property
+    def newest_revision(self) -> int:
+        """The revision that is being made, or else the newest completed one."""
+        return self.head.revision + min(self._sub, 1)
 
     # --- operations ------------------------------------------------------------------------
 
@@ -255,22 +163,7 @@ class Mvcc:
         """Read keys at the newest revision or at an older one."""
         if (failure := self.check_range(request)) is not None:
             return failure
-        if not (request.range_end or request.revision > 0 or _is_filtered(request)):
-            return self._get(request, answer_bytes_max)
-        kvs, count = self._fetch(request)
-        if kvs is None:
-            return failures.ANSWER_TOO_LARGE
-        if request.count_only:
-            return RangeResponse(count=count)
-        kvs = _sorted(kvs, request)
-        more = 0 < request.limit < len(kvs)
-        if more:
-            kvs = kvs[: request.limit]
-        if request.keys_only:
-            kvs = [structs.replace(kv, value=b"") for kv in kvs]
-        if sum(map(stored_bytes, kvs)) > answer_bytes_max:
-            return failures.ANSWER_TOO_LARGE
-        return RangeResponse(kvs=tuple(kvs), more=more, count=count)
+        return self.ranges.read(request, answer_bytes_max)
 
     def delete_range(
         self, request: DeleteRangeRequest, answer_bytes_max: int
@@ -280,10 +173,10 @@ class Mvcc:
         deleted: list[tuple[bytes, Live]] = []
         size_bytes = 0
         with self.meter.exempt():
-            for key, data in self._scan(*bounds(LIVE, request.key, request.range_end)):
+            for key, data in self.scan(*bounds(LIVE, request.key, request.range_end)):
                 live = _decode_live(data)
                 deleted.append((key[1:], live))
-                size_bytes += _version_bytes(key[1:], live.now.value)
+                size_bytes += version_bytes(key[1:], live.now.value)
                 if request.prev_kv and size_bytes > answer_bytes_max:
                     return failures.ANSWER_TOO_LARGE
             for key, live in deleted:
@@ -325,23 +218,15 @@ class Mvcc:
     def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
         """Return the current versions of the keys in [key, range_end)."""
         if range_end:
-            for _, data in self._scan(*bounds(LIVE, key, range_end)):
+            for _, data in self.scan(*bounds(LIVE, key, range_end)):
                 yield _decode_live(data).now
         elif (live := self.live(key)) is not None:
             yield live.now
 
     def current(self, key: bytes, range_end: bytes) -> Iterator[KeyValue]:
         """Return the existing keys in [key, range_end), in ascending order."""
-        for record_key, data in self._scan(*bounds(LIVE, key, range_end)):
+        for record_key, data in self.scan(*bounds(LIVE, key, range_end)):
             yield key_value(record_key[1:], _decode_live(data).now)
-
-    def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
-        """Count the keys in [key, range_end). Set `use_index` only after a large count."""
-        low, high = bounds(LIVE, key, range_end)
-        if not use_index:
-            return self._count(low, high)
-        self.meter.charge(SEEK_UNITS)
-        return self._index.count(low, high)
 
     def changes(self, key: bytes) -> Iterator[KeyValue]:
         """Return the versions of a key that can be read, newest first. Version 0 is a deletion."""
@@ -368,7 +253,7 @@ class Mvcc:
 
     def check_range(self, request: RangeRequest) -> Failure | None:
         """Check whether the requested revision can be read."""
-        if request.revision > self.head.revision + min(self._sub, 1):
+        if request.revision > self.newest_revision:
             return failures.FUTURE_REVISION
         if 0 < request.revision < self.head.compacted:
             return failures.COMPACTED
@@ -446,16 +331,16 @@ class Mvcc:
             self.meter.charge(1, len(data))
             yield position, _decode_event(data)
 
-    def at(self, key: bytes, revision: int, sub: int = _LAST) -> Version | None:
+    def at(self, key: bytes, revision: int, sub: int = LAST) -> Version | None:
         """Return the version of a key at a position of the history, or None.
 
         It must not be compacted.
         """
         live = self.live(key)
         if live is not None:
-            return self._version_at(live, (revision, sub, _LAST))
+            return self.version_at(live, (revision, sub, LAST))
         tip = self._dead(key)
-        return None if tip is None else self._before(tip.place, (revision, sub, _LAST))
+        return None if tip is None else self.before(tip.place, (revision, sub, LAST))
 
     # --- helpers ------------------------------------------------------------------------------
 
@@ -517,7 +402,7 @@ class Mvcc:
         self.meter.charge(2, len(data))  # a lookup, which costs more than a scan's next step
         return _decode_event(data)
 
-    def _scan(
+    def scan(
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Read the records between two record keys."""
@@ -527,10 +412,11 @@ class Mvcc:
             charge(1, len(record[1]))
             yield record
 
-    def _version_at(self, live: Live, moment: Place) -> Version | None:
-        return live.now if live.tip.place <= moment else self._before(live.tip.place, moment)
+    def version_at(self, live: Live, moment: Place) -> Version | None:
+        """Return the version that an existing key had at `moment`."""
+        return live.now if live.tip.place <= moment else self.before(live.tip.place, moment)
 
-    def _before(self, place: Place, moment: Place) -> Version | None:
+    def before(self, place: Place, moment: Place) -> Version | None:
         """Return a key's version at `moment`. `place` is the position of the key's newest event."""
         if place <= moment:
             return None
@@ -542,72 +428,3 @@ class Mvcc:
                 event = self._event(event.earlier)
             else:
                 return event.previous
-
-    def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
-        """Read the newest version of one key, which needs no sorting and no limit."""
-        live = self.live(request.key)
-        if live is None or request.count_only:
-            return RangeResponse((), count=int(live is not None))
-        kv = key_value(request.key, live.now)
-        if request.keys_only:
-            kv = structs.replace(kv, value=b"")
-        if stored_bytes(kv) > answer_bytes_max:
-            return failures.ANSWER_TOO_LARGE
-        return RangeResponse((kv,), count=1)
-
-    def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-        """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
-        if 0 < request.revision <= self.head.revision - (not self._sub):
-            return self._fetch_past(request)
-        if not request.range_end:
-            live = self.live(request.key)
-            kvs = [] if live is None else [key_value(request.key, live.now)]
-            return [kv for kv in kvs if not _is_pruned(kv, request)], len(kvs)
-        low, high = bounds(LIVE, request.key, request.range_end)
-        records = self._scan(low, high, reverse=_is_reversed(request))
-        candidates = (key_value(key[1:], _decode_live(data).now) for key, data in records)
-        kept, count, is_all = _gather(candidates, request)
-        return kept, count if is_all else self._count(low, high)
-
-    def _count(self, low: bytes, high: bytes) -> int:
-        """Count the keys between two record keys."""
-        count = len(list(islice(self._records.keys(low, high), COUNTED_MAX + 1)))
-        self.meter.charge(SEEK_UNITS + count // COUNTED_PER_UNIT)
-        return count if count <= COUNTED_MAX else self._index.count(low, high)
-
-    def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-        past = self._past(request)
-        kvs, count, is_all = _gather(past, request)
-        if is_all:
-            return kvs, count
-        low, high = bounds(LIVE, request.key, request.range_end)
-        count_now = self._count(low, high)
-        if count_now <= self.head.revision - request.revision:  # fewer keys than later changes
-            return kvs, count + sum(1 for _ in past)
-        return kvs, count_now + self._removed_since(request.revision, low, high)
-
-    def _past(self, request: RangeRequest) -> Iterator[KeyValue]:
-        """The keys that existed at the request's revision, whether or not they still exist."""
-        moment, reverse = (request.revision, _LAST, _LAST), _is_reversed(request)
-
-        def of(kind: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
-            records = self._scan(*bounds(kind, request.key, request.range_end), reverse=reverse)
-            return ((key[1:], kind, data) for key, data in records)
-
-        for key, kind, data in merge(of(LIVE), of(DEAD), reverse=reverse):
-            if kind == LIVE:
-                version = self._version_at(_decode_live(data), moment)
-            else:
-                version = self._before(_decode_dead(data).place, moment)
-            if version is not None:
-                yield key_value(key, version)
-
-    def _removed_since(self, revision: int, low: bytes, high: bytes) -> int:
-        """How many more keys were between two record keys at an old revision than now."""
-        existed: dict[bytes, bool] = {}
-        exists: dict[bytes, bool] = {}
-        for _, event in self.events((revision + 1, 0), self.head.revision + 2):
-            if low <= LIVE + event.key < high:
-                existed.setdefault(event.key, event.previous is not None)
-                exists[event.key] = not event.deleted
-        return sum(existed.values()) - sum(exists.values())

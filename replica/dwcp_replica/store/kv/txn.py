@@ -35,8 +35,8 @@ from dwcp.wire.operations import (
     TxnResult,
 )
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.mvcc import Mvcc, stored_bytes
-from dwcp_replica.store.layout import FROM_KEY, Version
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.layout import FROM_KEY, Version, stored_bytes
 from dwcp_replica.store.meter import Meter
 
 _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {

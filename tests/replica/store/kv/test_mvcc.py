@@ -57,7 +57,7 @@ def test_all_operations_give_the_same_answers_as_the_model(
     Neither do the size limit of answers or the way keys are counted.
     """
     with pytest.MonkeyPatch.context() as patches:
-        patches.setattr("dwcp_replica.store.kv.mvcc.COUNTED_MAX", counted_max)
+        patches.setattr("dwcp_replica.store.kv.ranges.COUNTED_MAX", counted_max)
         _compare_with_the_twin(steps, again, answer_bytes)
 
 

@@ -1,0 +1,229 @@
+"""Reads and counts ranges of keys, at the newest revision or at an older one."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import structs
+
+from dwcp.wire.operations import Failure, KeyValue, RangeRequest, RangeResponse
+from dwcp_replica.store import failures
+from dwcp_replica.store.kv.index import KeyIndex
+from dwcp_replica.store.layout import (
+    DEAD,
+    LAST,
+    LIVE,
+    Live,
+    Tip,
+    bounds,
+    decoder,
+    key_value,
+    stored_bytes,
+)
+from dwcp_replica.store.meter import SEEK_UNITS
+from dwcp_replica.store.undo import UndoRecords
+
+if TYPE_CHECKING:
+    from dwcp_replica.store.kv.mvcc import Mvcc
+
+COUNTED_MAX: Final = 2000
+"""Up to this many keys are counted one by one."""
+COUNTED_PER_UNIT: Final = 4
+"""Counting keys without their values is this much cheaper than reading them."""
+
+HELD_BYTES_MAX: Final = 32 * 1024**2
+"""A read holds at most about this much in memory, however large its range is."""
+
+_SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
+    "KEY": lambda kv: kv.key,
+    "VERSION": lambda kv: kv.version,
+    "CREATE": lambda kv: kv.create_revision,
+    "MOD": lambda kv: kv.mod_revision,
+    "VALUE": lambda kv: kv.value,
+}
+_decode_live = decoder(Live)
+_decode_dead = decoder(Tip)
+
+
+def _is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
+    return (
+        (request.max_mod_revision != 0 and kv.mod_revision > request.max_mod_revision)
+        or (request.min_mod_revision != 0 and kv.mod_revision < request.min_mod_revision)
+        or (request.max_create_revision != 0 and kv.create_revision > request.max_create_revision)
+        or (request.min_create_revision != 0 and kv.create_revision < request.min_create_revision)
+    )
+
+
+def _is_filtered(request: RangeRequest) -> bool:
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def _fetch_max(request: RangeRequest) -> int | None:
+    """The number of keys to read before sorting: one more than the limit, to know about `more`.
+
+    None means all. As in etcd, a sort target without a sort order only sorts the keys within the
+    limit.
+    """
+    if request.count_only:
+        return 0
+    needs_all = request.sort_order != "NONE" or _is_filtered(request)
+    if request.limit <= 0 or (needs_all and request.sort_target != "KEY"):
+        return None
+    return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
+
+
+def _is_reversed(request: RangeRequest) -> bool:
+    return request.sort_order == "DESCEND" and request.sort_target == "KEY"
+
+
+def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
+    """Sort the keys as requested. Equal ones stay in ascending key order, even if descending."""
+    if request.sort_order == "NONE" and request.sort_target == "KEY":
+        return kvs
+    return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
+
+
+def _gather(
+    kvs: Iterator[KeyValue], request: RangeRequest
+) -> tuple[list[KeyValue] | None, int, bool]:
+    """Keep the keys that may be part of the answer, or None if they are too large.
+
+    Also returns how many keys it took from `kvs`, and whether these are all.
+    """
+    fetch_max, counter = _fetch_max(request), itertools.count()
+    wanted: Iterator[KeyValue] = map(itemgetter(0), zip(kvs, counter, strict=False))
+    if _is_filtered(request):
+        wanted = (kv for kv in wanted if not _is_pruned(kv, request))
+    drops_values = request.keys_only and request.sort_target != "VALUE"
+    kept: list[KeyValue] = []
+    size_bytes = 0
+    for kv in islice(wanted, fetch_max):
+        kept.append(structs.replace(kv, value=b"") if drops_values else kv)
+        size_bytes += stored_bytes(kept[-1])
+        if size_bytes > HELD_BYTES_MAX:
+            if request.limit > 0:
+                kept = _sorted(kept, request)[: request.limit + 1]
+                size_bytes = sum(map(stored_bytes, kept))
+            if size_bytes > HELD_BYTES_MAX // 2:
+                return None, 0, True
+    return kept, next(counter), fetch_max is None or len(kept) < fetch_max
+
+
+class Ranges:
+    """The ranges of `keys`. Reading changes no state."""
+
+    def __init__(self, keys: Mvcc, records: UndoRecords, index: KeyIndex) -> None:
+        self._keys = keys
+        self._records = records
+        self._index = index
+
+    def read(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
+        """Read keys at a revision that `Mvcc.check_range` has accepted."""
+        if not (request.range_end or request.revision > 0 or _is_filtered(request)):
+            return self._get(request, answer_bytes_max)
+        kvs, count = self._fetch(request)
+        if kvs is None:
+            return failures.ANSWER_TOO_LARGE
+        if request.count_only:
+            return RangeResponse(count=count)
+        kvs = _sorted(kvs, request)
+        more = 0 < request.limit < len(kvs)
+        if more:
+            kvs = kvs[: request.limit]
+        if request.keys_only:
+            kvs = [structs.replace(kv, value=b"") for kv in kvs]
+        if sum(map(stored_bytes, kvs)) > answer_bytes_max:
+            return failures.ANSWER_TOO_LARGE
+        return RangeResponse(kvs=tuple(kvs), more=more, count=count)
+
+    def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
+        """Count the keys in [key, range_end). Set `use_index` only after a large count."""
+        low, high = bounds(LIVE, key, range_end)
+        if not use_index:
+            return self._count(low, high)
+        self._keys.meter.charge(SEEK_UNITS)
+        return self._index.count(low, high)
+
+    def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
+        """Read the newest version of one key, which needs no sorting and no limit."""
+        live = self._keys.live(request.key)
+        if live is None or request.count_only:
+            return RangeResponse((), count=int(live is not None))
+        kv = key_value(request.key, live.now)
+        if request.keys_only:
+            kv = structs.replace(kv, value=b"")
+        if stored_bytes(kv) > answer_bytes_max:
+            return failures.ANSWER_TOO_LARGE
+        return RangeResponse((kv,), count=1)
+
+    def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
+        """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
+        if 0 < request.revision < self._keys.newest_revision:
+            return self._fetch_past(request)
+        if not request.range_end:
+            live = self._keys.live(request.key)
+            kvs = [] if live is None else [key_value(request.key, live.now)]
+            return [kv for kv in kvs if not _is_pruned(kv, request)], len(kvs)
+        low, high = bounds(LIVE, request.key, request.range_end)
+        records = self._keys.scan(low, high, reverse=_is_reversed(request))
+        candidates = (key_value(key[1:], _decode_live(data).now) for key, data in records)
+        kept, count, is_all = _gather(candidates, request)
+        return kept, count if is_all else self._count(low, high)
+
+    def _count(self, low: bytes, high: bytes) -> int:
+        """Count the keys between two record keys."""
+        count = len(list(islice(self._records.keys(low, high), COUNTED_MAX + 1)))
+        self._keys.meter.charge(SEEK_UNITS + count // COUNTED_PER_UNIT)
+        return count if count <= COUNTED_MAX else self._index.count(low, high)
+
+    def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
+        past = self._past(request)
+        kvs, count, is_all = _gather(past, request)
+        if is_all:
+            return kvs, count
+        low, high = bounds(LIVE, request.key, request.range_end)
+        count_now = self._count(low, high)
+        if (
+            count_now <= self._keys.head.revision - request.revision
+        ):  # fewer keys than later changes
+            return kvs, count + sum(1 for _ in past)
+        return kvs, count_now + self._removed_since(request.revision, low, high)
+
+    def _past(self, request: RangeRequest) -> Iterator[KeyValue]:
+        """The keys that existed at the request's revision, whether or not they still exist."""
+        moment, reverse = (request.revision, LAST, LAST), _is_reversed(request)
+
+        def of(kind: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+            records = self._keys.scan(
+                *bounds(kind, request.key, request.range_end), reverse=reverse
+            )
+            return ((key[1:], kind, data) for key, data in records)
+
+        for key, kind, data in merge(of(LIVE), of(DEAD), reverse=reverse):
+            if kind == LIVE:
+                version = self._keys.version_at(_decode_live(data), moment)
+            else:
+                version = self._keys.before(_decode_dead(data).place, moment)
+            if version is not None:
+                yield key_value(key, version)
+
+    def _removed_since(self, revision: int, low: bytes, high: bytes) -> int:
+        """How many more keys were between two record keys at an old revision than now."""
+        existed: dict[bytes, bool] = {}
+        exists: dict[bytes, bool] = {}
+        for _, event in self._keys.events((revision + 1, 0), self._keys.head.revision + 2):
+            if low <= LIVE + event.key < high:
+                existed.setdefault(event.key, event.previous is not None)
+                exists[event.key] = not event.deleted
+        return sum(existed.values()) - sum(exists.values())
