@@ -21,7 +21,7 @@ FANOUT: Final = 16
 DIGITS: Final = b"0123456789abcdef"
 ABSENT: Final = bytes(32)
 """The hash that stands for a missing child."""
-KEY_BYTES_MAX: Final = 480
+KEY_BYTES_MAX: Final = 16 * 1024 + 16
 
 LEAF: Final = b"\x00"
 INNER: Final = b"\x01"

@@ -11,14 +11,16 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import lmdb
 import msgspec
 
 from dwcp_replica.consensus.trie import EVENT_KIND
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
+from dwcp_replica.durable.lmdb_table import LmdbTable, Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import Trie
@@ -66,12 +68,12 @@ class _View:
     def get(self, key: bytes) -> bytes | None:
         """See store.records.View."""
         read = self._transaction
-        return None if read is None else _get(read, key, self._env.records_db)
+        return None if read is None else self._env.records_db.get(read, key)
 
     def node(self, place: bytes) -> bytes | None:
         """See store.records.View."""
         read = self._transaction
-        return None if read is None else _get(read, _place(place), self._env.nodes_db)
+        return None if read is None else self._env.nodes_db.get(read, _place(place))
 
     def close(self) -> None:
         """See store.records.View."""
@@ -137,8 +139,8 @@ class LmdbRecords:
         self._copying = threading.Lock()
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
-        self._skips: tuple[dict[bytes, bytes | None], ...] = ({}, {})
-        """Shortcuts for `_skip_changed`, forwards and backwards. They last until a commit."""
+        self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
+        """Shortcuts for `_merged`, forwards and backwards. They last until a commit."""
         self._changed: dict[bytes, bytes | None] = {}
         """Changes since the last seal that are included in the digest.
 
@@ -149,7 +151,7 @@ class LmdbRecords:
         self._digest_every = self._digest_at = digest_every
         self._nodes = _HeldNodes(self)
         self._trie = Trie(self._nodes)
-        held = _get(self._read, _TARGET, self._meta_db)
+        held = self._meta_db.get(self._read, _TARGET)
         self._target: Target | None = None
         self._writing: LmdbWriter | None = None
         if held is not None:
@@ -159,7 +161,7 @@ class LmdbRecords:
         self._env = lmdb.open(
             str(self._directory),
             map_size=map_bytes,
-            max_dbs=4,
+            max_dbs=8,
             max_readers=64,
             sync=False,
             metasync=False,
@@ -167,9 +169,9 @@ class LmdbRecords:
             readahead=False,
             meminit=False,
         )
-        self.records_db = self._env.open_db(b"records")
-        self.nodes_db = self._env.open_db(b"nodes")
-        self._meta_db = self._env.open_db(b"meta")
+        self.records_db = LmdbTable(self._env, b"records")
+        self.nodes_db = LmdbTable(self._env, b"nodes")
+        self._meta_db = LmdbTable(self._env, b"meta")
         self._map_bytes = self._env.info()["map_size"]
         self.page_bytes: int = self._env.stat()["psize"]
         self._read = self._env.begin()
@@ -181,69 +183,55 @@ class LmdbRecords:
         held = self._held.values
         if key in held:
             return held[key]
-        value: bytes | None = self._read.get(key, None, self.records_db)
-        return value
+        return self.records_db.get(self._read, key)
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """See store.records.Reading."""
-        values, cursor = self._held.values, self._read.cursor(db=self.records_db)
-        with cursor:
-            for key in self._merged(cursor, low, high, reverse=reverse):
-                value = values.get(key)
-                yield key, cursor.value() if value is None else value
+        return self._merged(low, high, reverse=reverse, has_values=True)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
         """See store.records.Reading."""
-        with self._read.cursor(db=self.records_db) as cursor:
-            yield from self._merged(cursor, low, high, reverse=False)
+        return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
-        self, cursor: Any, low: bytes, high: bytes | None, *, reverse: bool
-    ) -> Iterator[bytes]:
-        """Combine the keys on disk with the changes in memory. The cursor is at each stored key."""
+        self, low: bytes, high: bytes | None, *, reverse: bool, has_values: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Combine the records on disk with the changes in memory.
+
+        The store cannot meter the work of passing changed records on disk, because members commit
+        at different times. So each passed key remembers the last key of its run, and a deleted
+        range is walked only once.
+        """
         held, values = self._held.keys(low, high, reverse=reverse), self._held.values
         changed_key = next(held, None)
-        if not reverse:
-            has_key = cursor.set_range(low) if low else cursor.first()
-        else:
-            has_key = cursor.prev() if high and cursor.set_range(high) else cursor.last()
-        step = cursor.prev if reverse else cursor.next
-        while has_key:
-            key = cursor.key()
-            if key < low or (high is not None and key >= high):
-                break
-            if key in values:
-                has_key = self._skip_changed(cursor, reverse=reverse)
-                continue
-            while changed_key is not None and (changed_key > key if reverse else changed_key < key):
-                yield changed_key
-                changed_key = next(held, None)
-            yield key
-            has_key = step()
-        if changed_key is not None:
-            yield changed_key
-            yield from held
-
-    def _skip_changed(self, cursor: Any, *, reverse: bool) -> bool:
-        """Move to the next stored record that has not changed. False if there is none.
-
-        The store cannot meter this work, because members commit at different times. So each passed
-        key remembers where its run ends, and a deleted range is walked only once.
-        """
-        skips, values = self._skips[reverse], self._held.values
-        step = cursor.prev if reverse else cursor.next
+        skips = self._skips[reverse]
         passed: list[bytes] = []
-        has_key = True
-        while has_key and (key := cursor.key()) in values:
-            passed.append(key)
-            if key in skips:
-                has_key = (end := skips[key]) is not None and cursor.set_key(end)
-            else:
-                has_key = step()
-        skips.update(dict.fromkeys(passed, cursor.key() if has_key else None))
-        return has_key
+        walk: Walk | None = self.records_db.walk(self._read, low, high, reverse=reverse)
+        while walk is not None:
+            stored, walk = walk, None
+            for key, value in stored:
+                if key in values:
+                    passed.append(key)
+                    if (last := skips.get(key, key)) == key:
+                        continue
+                    passed.append(last)
+                    rest = (low, last) if reverse else (last + b"\0", high)
+                    walk = self.records_db.walk(self._read, *rest, reverse=reverse)
+                    break
+                if passed:
+                    skips.update(dict.fromkeys(passed, passed[-1]))
+                    passed.clear()
+                while changed_key is not None and (changed_key > key) == reverse:
+                    yield changed_key, values[changed_key] or b""
+                    changed_key = next(held, None)
+                yield key, value() if has_values else b""
+        if passed:
+            skips.update(dict.fromkeys(passed, passed[-1]))
+        while changed_key is not None:
+            yield changed_key, values[changed_key] or b""
+            changed_key = next(held, None)
 
     def set(self, key: bytes, value: bytes) -> None:
         """See store.records.Records."""
@@ -306,8 +294,7 @@ class LmdbRecords:
 
     def stored_node(self, place: bytes) -> bytes | None:
         """A node as of the last commit, or None."""
-        node: bytes | None = self._read.get(_place(place), None, self.nodes_db)
-        return node
+        return self.nodes_db.get(self._read, _place(place))
 
     # --- commits ---------------------------------------------------------------------------------
 
@@ -331,9 +318,8 @@ class LmdbRecords:
     @property
     def live_bytes(self) -> int:
         """The size of the pages that the committed state needs. A copy is about this large."""
-        stats = map(self._read.stat, (self.records_db, self.nodes_db))
-        pages = sum(s["branch_pages"] + s["leaf_pages"] + s["overflow_pages"] for s in stats)
-        return int(pages * self.page_bytes)
+        pages = self.records_db.pages(self._read) + self.nodes_db.pages(self._read)
+        return pages * self.page_bytes
 
     def set_target(self, target: Target | None) -> None:
         """See store.records.StateRecords. Raises DiskFull."""
@@ -514,12 +500,6 @@ def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> b
         return False  # the usual case, and much faster
     events = (value for key, value in records.items() if value and key[0] == EVENT_KIND[0])
     return sum(map(len, events)) > limit_bytes
-
-
-def _get(read: lmdb.Transaction, key: bytes, db: Any) -> bytes | None:
-    value = read.get(key, db=db)
-    assert value is None or isinstance(value, bytes), "LMDB was opened without buffers"
-    return value
 
 
 def _place(place: bytes) -> bytes:

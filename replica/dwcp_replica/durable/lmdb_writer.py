@@ -11,39 +11,43 @@ from typing import Any, Final
 
 import lmdb
 
+from dwcp_replica.durable.lmdb_table import LmdbTable
+
 STEPS_MAX: Final = 32
 """A large write takes larger steps. Otherwise changes would pile up faster than it ends."""
 
 
 class LmdbWriter:
-    """A write in progress. `changes` are grouped by database, and None removes a record.
+    """A write in progress. `changes` are grouped by table, and None removes a record.
 
     The constructor and `write_some` raise lmdb.Error.
     """
 
     def __init__(
-        self, env: lmdb.Environment, upto: int, changes: Mapping[Any, Mapping[bytes, bytes | None]]
+        self,
+        env: lmdb.Environment,
+        upto: int,
+        changes: Mapping[LmdbTable, Mapping[bytes, bytes | None]],
     ) -> None:
         self.upto = upto
         """The checkpoint from which a restart continues after this write."""
         self._write = env.begin(write=True)
-        self._remaining: list[tuple[Any, list[bytes], Mapping[bytes, Any]]] = []
-        for db, db_changes in changes.items():
-            for key in [key for key, value in db_changes.items() if value is None]:
-                self._write.delete(key, db=db)
-            kept = [key for key, value in db_changes.items() if value is not None]
+        self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
+        for table, values in changes.items():
+            for key in [key for key, value in values.items() if value is None]:
+                table.delete(self._write, key)
+            kept = [key for key, value in values.items() if value is not None]
             kept.sort(reverse=True)  # the records are taken from the end of the list
-            self._remaining.append((db, kept, db_changes))
+            self._remaining.append((table, kept, values))
         self._step_min = sum(map(len, changes.values())) // STEPS_MAX + 1
 
     def write_some(self, count_max: int) -> bool:
         """Write this many records, or more if the write is large. True once it is committed."""
         count_max = max(count_max, self._step_min)
         while self._remaining and count_max > 0:
-            db, kept, db_changes = self._remaining[-1]
+            table, kept, values = self._remaining[-1]
             part = kept[: -count_max - 1 : -1]
-            with self._write.cursor(db=db) as cursor:
-                cursor.putmulti(zip(part, map(db_changes.__getitem__, part), strict=True))
+            table.put(self._write, part, values)
             del kept[len(kept) - len(part) :]
             count_max -= len(part)
             if not kept:

@@ -58,7 +58,7 @@ class Records(Reading, Protocol):
     """The records of a state. Only one batch writes at a time."""
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Set a key. A key can have 480 bytes, and a value 8 MiB."""
+        """Set a key. A key can have `KEY_BYTES_MAX` bytes, and a value 8 MiB."""
         ...
 
     def update(self, changes: Mapping[bytes, bytes]) -> None:

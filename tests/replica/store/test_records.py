@@ -172,7 +172,7 @@ def test_a_section_sees_only_the_records_with_its_prefix(make: Make) -> None:
 
 def test_too_large_a_record_fails_an_assertion(make: Make) -> None:
     records = make()
-    with pytest.raises(AssertionError, match="481 bytes"):
-        records.set(bytes(481), b"")
+    with pytest.raises(AssertionError, match="a key of"):
+        records.set(bytes(17 * 1024), b"")
     with pytest.raises(AssertionError, match="at most"):
         records.set(b"k", bytes(8 * 1024 * 1024 + 1))

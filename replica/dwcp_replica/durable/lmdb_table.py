@@ -1,0 +1,147 @@
+"""An ordered table in LMDB whose keys can have any length. LMDB itself allows 511 bytes.
+
+A key of up to 510 bytes is stored as it is. A longer one is cut into segments, and each segment is
+stored in a *level*: the first among the short keys, and the others in a second database, after the
+SHA-256 of everything before the segment. The last segment has the value. Each of the others has a
+*marker*, which is the segment and one more byte:
+
+    main database    first segment, 00                            (nothing)
+    second database  hash(first), second segment, 00              (nothing)
+                     hash(first + second), last segment           value
+
+Only markers have 511 bytes. A marker sorts exactly where the keys below it belong, so a scan is a
+depth-first walk, and sorts nothing in memory however many keys share a prefix. A get is one lookup.
+Keys with a common prefix share their markers, and a marker is deleted with the last key below it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+import lmdb
+
+SHORT_BYTES_MAX: Final = 510
+"""The longest key that is stored as it is, and the size of a longer key's first segment."""
+_LEVEL_BYTES: Final = 32
+SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
+"""The size of the segments after the first."""
+
+Walk = Iterator[tuple[bytes, Callable[[], bytes]]]
+"""Keys, each with a function that reads its value. Call it before you take the next key."""
+
+
+class LmdbTable:
+    """One table, which uses two of the environment's databases. All methods raise lmdb.Error."""
+
+    def __init__(self, env: lmdb.Environment, name: bytes) -> None:
+        self._main = env.open_db(name)
+        self._levels = env.open_db(name + b"-long")
+
+    def get(self, read: lmdb.Transaction, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
+        value: bytes | None
+        if len(key) <= SHORT_BYTES_MAX:
+            value = read.get(key, None, self._main)
+        else:
+            start = len(key) - 1 - (len(key) - 1 - SHORT_BYTES_MAX) % SEGMENT_BYTES
+            value = read.get(sha256(key[:start]).digest() + key[start:], None, self._levels)
+        return value
+
+    def walk(
+        self, read: lmdb.Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
+    ) -> Walk:
+        """Iterate over the keys in [low, high). None for `high` means no upper limit."""
+        return self._walk(read, b"", sha256(), (low, high), reverse=reverse)
+
+    def _walk(
+        self,
+        read: lmdb.Transaction,
+        prefix: bytes,
+        hashed: Any,
+        bounds: tuple[bytes, bytes | None],
+        *,
+        reverse: bool,
+    ) -> Walk:
+        """Walk the level below `prefix`, which `hashed` has absorbed. `bounds` lack the prefix."""
+        low, high = bounds
+        level = hashed.digest() if prefix else b""
+        skip = len(level)
+        size = SHORT_BYTES_MAX - skip
+        # A bound that reaches into a lower level includes that level's marker.
+        start = level + (low if len(low) <= size else low[:size] + b"\0")
+        if high is None:
+            end = level + b"\xff" * (size + 1)
+        else:
+            end = level + (high if len(high) <= size else high[:size] + b"\1")
+        with read.cursor(db=self._levels if prefix else self._main) as cursor:
+            value = cursor.value
+            for stored in _keys_from(cursor, end if reverse else start, reverse=reverse):
+                if not start <= stored < end:
+                    return
+                if len(stored) <= SHORT_BYTES_MAX:
+                    yield prefix + stored[skip:] if prefix else stored, value
+                    continue
+                segment, deeper = stored[skip:-1], hashed.copy()
+                deeper.update(segment)
+                rest = (
+                    low[size:] if low.startswith(segment) else b"",
+                    high[size:] if high is not None and high.startswith(segment) else None,
+                )
+                yield from self._walk(read, prefix + segment, deeper, rest, reverse=reverse)
+
+    def put(
+        self, write: lmdb.Transaction, keys: Sequence[bytes], values: Mapping[bytes, Any]
+    ) -> None:
+        """Set these keys to their `values`. It is fastest if the keys are sorted."""
+        if max(map(len, keys), default=0) > SHORT_BYTES_MAX:
+            for key in keys:
+                if len(key) > SHORT_BYTES_MAX:
+                    *markers, (db, stored) = self._path(key)
+                    write.put(stored, values[key], db=db)
+                    for db, marker in markers:
+                        write.put(marker, b"", overwrite=False, db=db)
+            keys = [key for key in keys if len(key) <= SHORT_BYTES_MAX]
+        with write.cursor(db=self._main) as cursor:
+            cursor.putmulti(zip(keys, map(values.__getitem__, keys), strict=True))
+
+    def delete(self, write: lmdb.Transaction, key: bytes) -> None:
+        """Remove a key, if it exists."""
+        if len(key) <= SHORT_BYTES_MAX:
+            write.delete(key, db=self._main)
+            return
+        for db, stored in reversed(self._path(key)):
+            write.delete(stored, db=db)
+            if db is self._levels:
+                with write.cursor(db=db) as cursor:
+                    level = stored[:_LEVEL_BYTES]
+                    if cursor.set_range(level) and cursor.key().startswith(level):
+                        return  # other keys need the remaining markers
+
+    def pages(self, read: lmdb.Transaction) -> int:
+        """The number of pages that the table occupies."""
+        stats = map(read.stat, (self._main, self._levels))
+        return sum(s["branch_pages"] + s["leaf_pages"] + s["overflow_pages"] for s in stats)
+
+    def _path(self, key: bytes) -> list[tuple[Any, bytes]]:
+        """The markers of a long key and then its last segment, each as (database, stored key)."""
+        path = [(self._main, key[:SHORT_BYTES_MAX] + b"\0")]
+        hashed = sha256(key[:SHORT_BYTES_MAX])
+        for start in range(SHORT_BYTES_MAX, len(key), SEGMENT_BYTES):
+            segment = key[start : start + SEGMENT_BYTES]
+            mark = b"\0" if start + SEGMENT_BYTES < len(key) else b""
+            path.append((self._levels, hashed.digest() + segment + mark))
+            hashed.update(segment)
+        return path
+
+
+def _keys_from(cursor: Any, bound: bytes, *, reverse: bool) -> Iterator[bytes]:
+    """The stored keys from `bound` on, or backwards those before it."""
+    keys: Iterator[bytes] = iter(())
+    if reverse:
+        if bound and (cursor.prev() if cursor.set_range(bound) else cursor.last()):
+            keys = cursor.iterprev(values=False)
+    elif cursor.set_range(bound) if bound else cursor.first():
+        keys = cursor.iternext(values=False)
+    return keys
