@@ -108,7 +108,7 @@ model: ## search the switching protocol for mistakes, about two minutes (docs/de
 	@PYTHONPATH=simulator $(PYTHON) -m dwcp_model
 
 bench: setup-dev ## compare DWCP with etcd and CometBFT, about 20 minutes; writes docs/reference/performance.md
-	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write docs/reference
+	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent

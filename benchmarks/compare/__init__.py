@@ -1,9 +1,11 @@
 """Compares DWCP with etcd and CometBFT on one machine, in rounds: `python -m compare`.
 
 systems.py   starts each of them, and knows its processes and how many fsyncs it made
-loads.py     loads one of them with N clients for a fixed time
+large.py     lists, progress requests, deletes and lease revokes, beside another client's writes
+loads.py     loads one system with N clients for a fixed time
+rates.py     the rounds of those loads
 callers.py   client processes, each with one operation at a time
 marks.py     our targets, compared with the measurements
-page.py      figures to JSON, a picture and docs/reference/performance.md
-__main__.py  the rounds
+results.py   the data files in benchmarks/results
+__main__.py  the parts, and the command line
 """

@@ -11,18 +11,18 @@ import secrets
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import aiohttp
 
-from compare.systems import Comet, System, cpu_s
+from compare.systems import System
 from dwcp_torture.bench import Latencies
 from support.peers.build import ensure
 
 VALUE_BYTES: Final = 256
-KEYS: Final = 1000
+KEYS: Final = 100_000
 WARMUP_S: Final = 1.0
 SIZES: Final = ("--key-size", "16", "--val-size", str(VALUE_BYTES))
 
@@ -42,10 +42,6 @@ class Figure:
     client_cpu_s_per_1000: float
     fsyncs_per_1000: float | None
     folded: float = 1.0
-
-    def shown(self) -> dict[str, Any]:
-        """Convert the result for JSON output."""
-        return asdict(self)
 
 
 @dataclass
@@ -107,7 +103,7 @@ async def program(*command: str | Path, seconds: float) -> str:
     return out.decode()
 
 
-async def dwcp(directory: Path, clients: int, seconds: float, *more: str) -> Ran:
+async def dwcp(directory: Path | str, clients: int, seconds: float, *more: str) -> Ran:
     """`dwcp bench write`. By default, its client batches pending operations into envelopes."""
     text = await program(
         sys.executable,
@@ -172,7 +168,7 @@ ETCD: Final = {
     "transactions of one put": ["txn-put", "--txn-ops", "1", *SIZES, "--key-space-size", str(KEYS)],
     "linearizable reads": ["range", "compared", "--consistency", "l"],
     "serializable reads": ["range", "compared", "--consistency", "s"],
-    "software transactional memory": ["stm", "--keys", str(KEYS), "--val-size", str(VALUE_BYTES)],
+    "software transactional memory": ["stm", "--keys", "1000", "--val-size", str(VALUE_BYTES)],
 }
 """The workloads of etcd's `benchmark`; all take --total."""
 OPERATIONS_MIN: Final = 100
@@ -238,7 +234,7 @@ def _one(pattern: str, text: str) -> str:
     return match[1]
 
 
-async def comet(cluster: Comet, clients: int, seconds: float) -> Ran:
+async def comet(addresses: Sequence[str], clients: int, seconds: float) -> Ran:
     """Load CometBFT. Each client waits until its transaction appears in a block.
 
     Transactions are sent over one WebSocket per validator. Blocks come from the first one.
@@ -246,7 +242,7 @@ async def comet(cluster: Comet, clients: int, seconds: float) -> Ran:
     load = _CometLoad(seconds)
     async with aiohttp.ClientSession() as http:
         sockets = [
-            await http.ws_connect(f"http://{rpc}/websocket", max_msg_size=0) for rpc in cluster.rpc
+            await http.ws_connect(f"http://{rpc}/websocket", max_msg_size=0) for rpc in addresses
         ]
         ask = {"query": "tm.event='NewBlock'"}
         await sockets[0].send_json(_call("subscribe", ask))
@@ -281,7 +277,7 @@ class _CometLoad:
         """One client."""
         dice = random.Random(secrets.randbits(64))
         while (sent_s := time.perf_counter()) < self._end_s:
-            key = f"{number:04}{dice.randrange(KEYS):04}{dice.randrange(2**40):011x}"
+            key = f"{number:04}{dice.randrange(KEYS):05}{dice.randrange(2**40):010x}"
             # the application takes printable text: as many bytes as the others' value
             tx = base64.b64encode(
                 f"{key}={dice.randbytes(VALUE_BYTES // 2).hex()}".encode()
@@ -316,4 +312,4 @@ def _call(method: str, parameters: dict[str, str]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
 
 
-__all__ = ["Figure", "Ran", "comet", "cpu_s", "dwcp", "etcd", "measured", "processes", "watched"]
+__all__ = ["Figure", "Ran", "comet", "dwcp", "etcd", "measured", "processes", "watched"]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -22,7 +22,6 @@ from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
 
 READY_S: Final = 30.0
-_CLOCK_HZ: Final = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass
@@ -34,6 +33,8 @@ class System:
     pids: list[int]
     metrics: list[str] = field(default_factory=list)
     counters: tuple[str, ...] = ()
+    addresses: Sequence[str] = ()
+    """Where its clients go: HOST:PORT, or the directory that a DWCP client reads."""
 
     def cpu_s(self) -> float:
         """Seconds of processor time that its servers have used."""
@@ -54,9 +55,9 @@ class System:
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time of a running process."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _CLOCK_HZ
+    """User and system time of a running process, with all of its threads."""
+    # Linux's clock_getcpuclockid(3). /proc counts in steps of 10 ms, too coarse for a short list.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 class Cluster:
@@ -115,7 +116,8 @@ class Dwcp(Cluster):
         name = {"raft": "DWCP Datacenter", "pbft": "DWCP Internet"}[self.protocol]
         about = f"4 replicas, {self.protocol}, Byzantine trust: 2 equal signed replies answer"
         urls = [f"{place.url}/metrics" for place in places]
-        return System(name, about, pids, urls, ("dwcp_wal_fsync_seconds_count",))
+        counters = ("dwcp_wal_fsync_seconds_count",)
+        return System(name, about, pids, urls, counters, [str(self.directory)])
 
     async def start_gateway(self, replicas: System) -> System:
         """Serve etcd's API for these replicas. The gateway's processor time counts as theirs."""
@@ -124,8 +126,10 @@ class Dwcp(Cluster):
         command = [sys.executable, "-c", code, "gateway", "--data", str(self.directory)]
         pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
         await eventually(f"http://{self.gateway}/health", lambda text: '"true"' in text)
-        about = "replicas like DWCP Datacenter behind `dwcp gateway`, asked by etcd's benchmark"
-        return replace(replicas, name="DWCP gateway", about=about, pids=[*replicas.pids, pid])
+        about, pids = f"`dwcp gateway` and {replicas.about}", [*replicas.pids, pid]
+        return replace(
+            replicas, name="DWCP gateway", about=about, pids=pids, addresses=[self.gateway]
+        )
 
     def start_migration(self, source: str) -> tuple[str, str]:
         """`dwcp migrate proxy` in front of an etcd; its address, and the URL that controls it."""
@@ -212,7 +216,8 @@ class Etcd(Cluster):
             "etcd_disk_wal_fsync_duration_seconds_count",
             "etcd_disk_backend_commit_duration_seconds_count",
         )
-        return System("etcd", about, pids, [f"{url}/metrics" for url in clients], counters)
+        metrics, leader = [f"{url}/metrics" for url in clients], self.endpoints[0]
+        return System("etcd", about, pids, metrics, counters, [leader.removeprefix("http://")])
 
 
 def _follows(url: str) -> bool:
@@ -294,6 +299,7 @@ class Comet(Cluster):
             "CometBFT",
             "4 validators, kvstore, no pause between blocks, none empty, messages sent at once",
             pids,
+            addresses=self.rpc,
         )
 
 

@@ -1,0 +1,91 @@
+"""The rounds that measure rates. Loads that we compare follow each other, because speeds drift."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from itertools import product
+from typing import Any, Final
+
+from compare import loads
+from compare.loads import Figure, Ran, measured
+from compare.marks import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.systems import System
+
+CLIENTS: Final = (1, 64, 256, 1000)
+READS: Final = {
+    "linearizable reads": (64, 256),
+    "serializable reads": (64, 256),
+    "transactions of one put": (64,),
+    "software transactional memory": (64,),
+}
+"""The other workloads of etcd's benchmark, and their numbers of clients."""
+PROCESSES: Final = 64
+FILLED_TOGETHER: Final = 125
+
+
+class Rates:
+    """Loads running systems. Only one is under load at a time, and the others are idle."""
+
+    def __init__(self, seconds: float) -> None:
+        self.figures: list[Figure] = []
+        self._seconds = seconds
+        self._estimates: dict[tuple[str, str, int], float] = {}
+        self._filled: set[str] = set()
+
+    async def puts(self, systems: Sequence[System]) -> None:
+        """One round of puts with each number of clients."""
+        for clients, system in product(CLIENTS, systems):
+            if system.name in (DATACENTER, INTERNET):
+                work = loads.dwcp(system.addresses[0], clients, self._seconds)
+            elif system.name == COMET:
+                work = loads.comet(system.addresses, clients, self._seconds)
+            else:
+                work = await self._benchmark(system, "puts", clients)
+            await self._measure(system, "puts", clients, work)
+
+    async def reads(self, systems: Sequence[System]) -> None:
+        """One round of reads, transactions and watched puts."""
+        for load, counts in READS.items():
+            for clients, system in product(counts, systems):
+                work = await self._benchmark(system, load, clients)
+                await self._measure(system, load, clients, work)
+        for system, watchers in product(systems, (0, loads.WATCHERS)):
+            work = loads.watched(system.addresses[0], watchers, self._seconds)
+            await self._measure(system, f"puts with {watchers} watchers", 1, work)
+
+    async def python(self, systems: Sequence[System]) -> None:
+        """One round of puts by callers that share a client, and by separate processes."""
+        await self.puts(systems)
+        for system in systems:
+            kind = "etcd" if system.name == ETCD else "dwcp"
+            work = loads.processes(kind, system.addresses[0], PROCESSES, self._seconds)
+            await self._measure(system, "puts of client processes", PROCESSES, work)
+
+    async def _measure(
+        self, system: System, load: str, clients: int, work: Coroutine[Any, Any, Ran]
+    ) -> None:
+        """Measure one load. If it fails, print the error and record no result."""
+        try:
+            figure = await measured(system, load, clients, work)
+        except (AssertionError, TimeoutError) as error:
+            print(f"{system.name}, {load}, {clients} clients: {error!r:.300}", flush=True)
+            return
+        self.figures.append(figure)
+        print(figure, flush=True)
+
+    async def _benchmark(self, system: System, load: str, clients: int) -> Coroutine[Any, Any, Ran]:
+        """Prepare a run of etcd's benchmark. It needs a total, so short runs estimate the rate."""
+        assert system.name in (ETCD, GATEWAY)
+        address, place = system.addresses[:1], (system.name, load, clients)
+
+        async def run(total: int) -> Ran:
+            ran = await loads.etcd(address, clients, total, load=load, seconds=self._seconds)
+            self._estimates[place] = ran.ops_per_second
+            return ran
+
+        if load == "puts" and system.name not in self._filled:
+            await loads.etcd(address, 8, loads.KEYS, together=FILLED_TOGETHER, seconds=60)
+            self._filled.add(system.name)
+        if place not in self._estimates:
+            await run(clients * 8)
+        return run(int(self._estimates[place] * self._seconds))
