@@ -10,7 +10,9 @@ from dwcp import Client, Compacted, Put, Refused
 from dwcp.scan import FIRST_PAGE_KEYS, PAGE_BYTES
 from dwcp.wire.operations import MAX_KEY_BYTES
 
-KEYS = [(b"k/%04d" % n).ljust(MAX_KEY_BYTES, b"\xff") for n in range(FIRST_PAGE_KEYS + 20)]
+KEYS = [b"k/%04d" % n for n in range(FIRST_PAGE_KEYS + 20)]
+# the second page starts after the longest possible key
+KEYS[FIRST_PAGE_KEYS - 1] = KEYS[FIRST_PAGE_KEYS - 1].ljust(MAX_KEY_BYTES, b"\xff")
 
 
 async def test_a_prefix_selects_exactly_its_keys(client: Client) -> None:

@@ -73,7 +73,7 @@ class Calls:
         """Write a value under a key.
 
         Args:
-            key: The key, 1 to 464 bytes. A string is encoded as UTF-8.
+            key: The key, 1 byte to 16 KiB. A string is encoded as UTF-8.
             value: The value. A string is encoded as UTF-8.
             lease: The ID of a lease. The key is deleted when the lease ends. 0 means no lease,
                 and detaches the key from its current one.

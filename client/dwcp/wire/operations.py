@@ -35,8 +35,8 @@ Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 """The int64 of etcd's messages."""
 
-MAX_KEY_BYTES: Final = 464
-"""The maximum length of a key. etcd has no such limit, but our store's records do."""
+MAX_KEY_BYTES: Final = 16 * 1024
+"""The maximum length of a key. etcd limits only the size of the request."""
 MAX_GRANTS: Final = 1024
 """The maximum number of grants for one client."""
 MAX_TXN_OPERATIONS: Final = 128

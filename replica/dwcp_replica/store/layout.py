@@ -215,7 +215,7 @@ def bounds(kind: bytes, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
 
 
 def clamped(key: bytes) -> bytes:
-    """Shorten a bound to fit into a record key. It compares with all stored keys as before."""
+    """Shorten a bound to about the longest key. It compares with all stored keys as before."""
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 
 

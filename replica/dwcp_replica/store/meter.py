@@ -19,6 +19,9 @@ SEEK_UNITS: Final = 6
 READ_BYTES_PER_UNIT: Final = 4096
 WRITTEN_BYTES_PER_UNIT: Final = 512
 """Written bytes cost more, because they are hashed. Answers count as written."""
+SCANNED_KEY_BYTES_PER_UNIT: Final = 128
+WRITTEN_KEY_BYTES_PER_UNIT: Final = 64
+"""Keys cost more than values: the database has an entry for each segment of a long key."""
 UNLIMITED: Final = sys.maxsize
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
+    MAX_KEY_BYTES,
     Access,
     AccessGetRequest,
     AccessGetResponse,
@@ -322,4 +323,4 @@ def test_a_page_of_a_watch_ends_early_if_the_events_it_skips_are_large() -> None
 
 def test_a_waiting_pull_is_small() -> None:
     pull = trimmed(Pull(0, bytes(500_000), b"z" * 500_000, (0, LAST), ("NOPUT",) * 100_000))
-    assert len(msgspec.msgpack.encode(pull)) < 1000
+    assert len(msgspec.msgpack.encode(pull)) < 2 * MAX_KEY_BYTES + 100

@@ -97,7 +97,7 @@ NO_USER: Final = "[23] etcdserver: user name is empty|16 etcdserver: invalid aut
 DENIED: Final = "[27] etcdserver: permission denied"
 LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
-    Refusal("keys have at most 464 bytes", "KV|Lock|Election", "[23] a key has at most 464 bytes"),
+    Refusal("keys have at most 16 KiB", "KV|Lock|Election", "[23] a key has at most 16384 bytes"),
     Refusal("change members in the", "Cluster.Member(Add|Remove|Update|Promote)", "12 members"),
     Refusal("there is only one version of the storage", "Maintenance.Downgrade", "12 there is"),
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),

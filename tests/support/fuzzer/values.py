@@ -20,7 +20,7 @@ from msgspec import inspect as types
 
 INT64_MAX: Final = 2**63 - 1
 NUMBERS: Final = (-1, 0, 1, 2**31 - 1, 2**31, 2**32, 2**53, 2**63 // 1000 + 1, INT64_MAX - 1)
-LENGTHS: Final = (0, 1, 255, 256, 464, 465, 511, 512, 4096, 65_536)
+LENGTHS: Final = (0, 1, 255, 256, 509, 510, 511, 512, 4096, 16_384, 16_385, 65_536)
 """Lengths near the limits of keys, in DWCP and in LMDB."""
 WIDTHS: Final = (16, 64, 127, 128, 129, 1024, 4096)
 DEPTHS: Final = (2, 8, 32, 33, 64, 127, 128, 129, 130, 300)

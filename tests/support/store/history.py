@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "2f460903949d8ece01b8df3448e47613fc776cb9e699ac5552c2e25e4ec6a04e"
+GOLDEN = "a77cd4d2cea52faac53d1513d590f0ecad6c23393dd76f11640b4bd76fc455bf"
 """The digest of the state after `scenario`."""
 
 

@@ -36,6 +36,8 @@ SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
 PULLS_MAX: Final = 16_384
 PULLS_PER_CLIENT_MAX: Final = 4096
+SLOT_BYTES: Final = 1024
+"""For these limits, a pull with long keys counts once more for each such part of them."""
 PAGE_BYTES_MAX: Final = 1024 * 1024
 PAGE_EVENTS_MAX: Final = 10_000
 """The maximum number of events scanned for one page. The client pulls again for the rest."""
@@ -61,6 +63,10 @@ class _Waiting:
     quiet: Place
 
 
+def _weight(pull: Pull) -> int:
+    return 1 + (len(pull.key) + len(pull.range_end)) // SLOT_BYTES
+
+
 class PendingPulls:
     """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal."""
 
@@ -75,6 +81,7 @@ class PendingPulls:
         self._deny = deny
         self._waiting: dict[tuple[OnAnswer, int], _Waiting] = {}
         self._held: Counter[bytes] = Counter()
+        self._total = 0
         self._seen_revision = store.revision
         self._timer_fired = False
         self._arrived: list[_Waiting] = []
@@ -87,20 +94,19 @@ class PendingPulls:
         """Add a pull, replacing the same watch's older one. False if there are too many."""
         request = pull.digest()
         slot = (answer, pull.watch)
-        if slot not in self._waiting and (
-            len(self._waiting) >= PULLS_MAX or self._held[client] >= PULLS_PER_CLIENT_MAX
-        ):
+        pull, old = trimmed(pull), self._waiting.get(slot)
+        added = _weight(pull) - (0 if old is None else _weight(old.pull))
+        if self._total + added > PULLS_MAX or self._held[client] + added > PULLS_PER_CLIENT_MAX:
             return False
-        pull = trimmed(pull)
         waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
-        old = self._waiting.get(slot)
         if old is not None and replace(old.pull, prompt=pull.prompt, resumes=pull.resumes) == pull:
             # the same question again: what was examined may be compacted by now
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
         self._drop(slot)
         self._waiting[slot] = waiting
-        self._held[client] += 1
+        self._held[client] += _weight(pull)
+        self._total += _weight(pull)
         self._arrived.append(waiting)
         self._filled.set()
         return True
@@ -244,6 +250,7 @@ class PendingPulls:
     def _drop(self, slot: tuple[OnAnswer, int]) -> None:
         waiting = self._waiting.pop(slot, None)
         if waiting is not None:
-            self._held[waiting.client] -= 1
+            self._held[waiting.client] -= _weight(waiting.pull)
+            self._total -= _weight(waiting.pull)
             if not self._held[waiting.client]:
                 del self._held[waiting.client]

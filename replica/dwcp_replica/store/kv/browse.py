@@ -31,6 +31,10 @@ from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
 READ_BYTES_MAX: Final = 16 * 1024**2
 """An answer ends early once the values that were read for it have this size."""
+_KEY_WEIGHT: Final = 8
+"""In a history, keys count more, because the answer contains them whole."""
+LIST_UNITS_MAX: Final = 30_000
+"""A list ends early after this much work (meter.py), which also limits the size of its keys."""
 
 
 def browse(
@@ -44,9 +48,10 @@ def browse(
 def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
     count = keys.ranges.count(request.prefix, prefix_end(request.prefix))
     entries: list[Preview | Folder] = []
-    read_bytes = 0
+    read_bytes, used_max = 0, keys.meter.used + LIST_UNITS_MAX
     for kv, folder in _first_keys(keys, request):
-        if len(entries) == request.limit or read_bytes >= READ_BYTES_MAX:
+        is_large = read_bytes >= READ_BYTES_MAX or keys.meter.used >= used_max
+        if len(entries) == request.limit or is_large:
             return ListResponse(tuple(entries), count, folder or kv.key)
         read_bytes += len(kv.value)
         if folder:
@@ -80,7 +85,7 @@ def _history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
             return HistoryResponse(current, tuple(changes), more=True, compact_revision=compacted)
         if kv.version and not changes:
             current = kv
-        read_bytes += len(kv.value)
+        read_bytes += _KEY_WEIGHT * len(kv.key) + len(kv.value)
         changes.append(_preview(kv))
     return HistoryResponse(current, tuple(changes), compact_revision=compacted)
 

@@ -26,7 +26,7 @@ from dwcp_replica.store.layout import (
     decoder,
     encode,
 )
-from dwcp_replica.store.meter import WRITE_UNITS, WRITTEN_BYTES_PER_UNIT
+from dwcp_replica.store.meter import WRITE_UNITS, WRITTEN_BYTES_PER_UNIT, WRITTEN_KEY_BYTES_PER_UNIT
 from dwcp_replica.store.undo import UndoRecords
 
 PUT_BYTES_MAX: Final = 1024
@@ -74,6 +74,7 @@ def put_run(
         live_key = LIVE + key
         data = written.get(live_key) or get(live_key)
         cost = WRITE_UNITS + (len(value) + len(data or b"")) // WRITTEN_BYTES_PER_UNIT
+        cost += len(key) // WRITTEN_KEY_BYTES_PER_UNIT
         if used + cost > budget:
             break
         revision += 1
@@ -103,6 +104,7 @@ def put_run(
         done.append(key)
     if done:
         head.add_revisions(len(done), history)
+        head.note_key(max(map(len, done)))
         records.update(written | event_log.records_for(first, events))
         index.added(created)
     return done, used

@@ -24,6 +24,7 @@ class KeyHead(Struct, array_like=True):
     - `leases_granted` counts the ids that the store has chosen for leases.
     - `disks_low` raises NOSPACE too (disks.py). `defragments` counts the DefragmentRequests.
     - `renewals` counts the grants and renewals of leases.
+    - `longest_key_bytes` is the length of the longest key that was ever written.
     """
 
     revision: int = 1
@@ -42,12 +43,17 @@ class KeyHead(Struct, array_like=True):
     renewals: int = 0
     disks_low: bool = False
     defragments: int = 0
+    longest_key_bytes: int = 0
 
     # --- keys --------------------------------------------------------------------------------
 
     def add_change(self, change: bytes) -> None:
         """Add an encoded change of one key to `history`."""
         self.history = sha256(self.history + change).digest()
+
+    def note_key(self, size_bytes: int) -> None:
+        """Note the length of a written key."""
+        self.longest_key_bytes = max(self.longest_key_bytes, size_bytes)
 
     def end_revision(self) -> None:
         """Complete a revision that has changes."""

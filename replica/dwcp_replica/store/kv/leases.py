@@ -59,6 +59,7 @@ from dwcp_replica.store.layout import (
     signed,
     unsigned,
 )
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
@@ -243,8 +244,9 @@ class Leases:
         """The keys that belong to a lease: all, or the first `limit`."""
         prefix = ATTACHED + signed(id_)
         keys: list[bytes] = []
+        self._keys.seek()
         for key in islice(self._records.keys(prefix, after(prefix)), limit or None):
-            self._keys.meter.charge(1)
+            self._keys.meter.charge(1 + len(key) // SCANNED_KEY_BYTES_PER_UNIT)
             keys.append(key[9:])
         return tuple(keys)
 

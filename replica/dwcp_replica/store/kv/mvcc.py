@@ -58,7 +58,13 @@ from dwcp_replica.store.layout import (
     stored_bytes,
     version_bytes,
 )
-from dwcp_replica.store.meter import SEEK_UNITS, WRITE_UNITS, Meter
+from dwcp_replica.store.meter import (
+    SCANNED_KEY_BYTES_PER_UNIT,
+    SEEK_UNITS,
+    WRITE_UNITS,
+    WRITTEN_KEY_BYTES_PER_UNIT,
+    Meter,
+)
 from dwcp_replica.store.undo import UndoRecords
 
 SLICE_BYTES_MAX: Final = 8 * 1024**2
@@ -209,10 +215,18 @@ class Mvcc:
 
     # --- for other modules ---------------------------------------------------------------------
 
+    def seek(self) -> None:
+        """Charge for finding the start of a range.
+
+        On disk, the search may pass a long key that it does not return, such as one that was just
+        deleted. That differs between members, so the price is that of the longest key.
+        """
+        self.meter.charge(SEEK_UNITS + self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT)
+
     def live(self, key: bytes) -> Live | None:
         """Return the current version of a key, or None."""
         data = None if len(key) > MAX_KEY_BYTES else self._records.get(LIVE + key)
-        self.meter.charge(1, len(data or b""))
+        self.meter.charge(1, len(key) + len(data or b""))
         return None if data is None else _decode_live(data)
 
     def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
@@ -350,6 +364,8 @@ class Mvcc:
 
     def _write(self, key: bytes, live: Live | None, now: Version | None) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
+        self.meter.charge(len(key) // WRITTEN_KEY_BYTES_PER_UNIT)
+        self.head.note_key(len(key))
         dead = self._dead(key) if live is None else None
         tip = dead if live is None else live.tip
         previous = None if live is None else live.now
@@ -407,9 +423,12 @@ class Mvcc:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Read the records between two record keys."""
         charge = self.meter.charge
-        charge(SEEK_UNITS)
+        if high == low + b"\0":  # one key, which needs no search
+            charge(SEEK_UNITS)
+        else:
+            self.seek()
         for record in self._records.scan(low, high, reverse=reverse):
-            charge(1, len(record[1]))
+            charge(1 + len(record[0]) // SCANNED_KEY_BYTES_PER_UNIT, len(record[1]))
             yield record
 
     def version_at(self, live: Live, moment: Place) -> Version | None:

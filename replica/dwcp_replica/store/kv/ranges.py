@@ -26,14 +26,14 @@ from dwcp_replica.store.layout import (
     key_value,
     stored_bytes,
 )
-from dwcp_replica.store.meter import SEEK_UNITS
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, SEEK_UNITS
 from dwcp_replica.store.undo import UndoRecords
 
 if TYPE_CHECKING:
     from dwcp_replica.store.kv.mvcc import Mvcc
 
 COUNTED_MAX: Final = 2000
-"""Up to this many keys are counted one by one."""
+"""Up to this many short keys are counted one by one."""
 COUNTED_PER_UNIT: Final = 4
 """Counting keys without their values is this much cheaper than reading them."""
 
@@ -183,9 +183,16 @@ class Ranges:
 
     def _count(self, low: bytes, high: bytes) -> int:
         """Count the keys between two record keys."""
-        count = len(list(islice(self._records.keys(low, high), COUNTED_MAX + 1)))
-        self._keys.meter.charge(SEEK_UNITS + count // COUNTED_PER_UNIT)
-        return count if count <= COUNTED_MAX else self._index.count(low, high)
+        self._keys.seek()
+        count = work = 0
+        for key in self._records.keys(low, high):
+            count += 1
+            work += 1 + len(key) // SCANNED_KEY_BYTES_PER_UNIT * COUNTED_PER_UNIT
+            if work > COUNTED_MAX:
+                count = self._index.count(low, high)
+                break
+        self._keys.meter.charge(work // COUNTED_PER_UNIT)
+        return count
 
     def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         past = self._past(request)

@@ -6,10 +6,12 @@ This is not replicated state. A member that remembers too little reports the com
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 WRITES_MAX: Final = 16_384
+SLOT_BYTES: Final = 512
+"""A longer key counts as several writes, which limits the memory."""
 
 
 class RecentWrites:
@@ -19,9 +21,12 @@ class RecentWrites:
         self._start = revision
         self._writes: deque[tuple[int, bytes]] = deque(maxlen=WRITES_MAX)
 
-    def add(self, revision: int, keys: Iterable[bytes]) -> None:
+    def add(self, revision: int, keys: Sequence[bytes]) -> None:
         """Note one key for each revision from this one on."""
-        self._writes.extend(enumerate(keys, revision))
+        writes: Iterable[tuple[int, bytes]] = enumerate(keys, revision)
+        if keys and max(map(len, keys)) >= SLOT_BYTES:
+            writes = (one for one in writes for _ in range(1 + len(one[1]) // SLOT_BYTES))
+        self._writes.extend(writes)
 
     def rules_out(self, matches: Callable[[bytes], bool], first: int, end: int) -> bool:
         """True if it is certain that no matching key was written in the revisions [first, end)."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import pytest
 
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.node.clients import pending_pulls
-from dwcp_replica.node.clients.pending_pulls import PendingPulls
+from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from support.store.driver import ALICE, BOB, Driver, envelope
 from support.store.failing import Log, fail_to_put
 
@@ -56,6 +58,23 @@ async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another
     for _ in range(20):
         await pulls._serve()
     assert (answered.index("alice"), len(answered)) == (1, 21)
+
+
+async def test_pulls_with_long_keys_take_no_more_memory_than_others() -> None:
+    pulls = PendingPulls(Driver().store, pytest.fail, pytest.fail)
+    first = b"first"
+    long = bytes(MAX_KEY_BYTES)
+
+    answers = defaultdict[bytes, OnAnswer](lambda: lambda _page: None)
+
+    def enter(client: bytes, count: int) -> int:
+        wanted = (Pull(number, long, long, (1, LAST)) for number in range(count))
+        return sum(pulls.enter(client, pull, answers[client]) for pull in wanted)
+
+    assert enter(first, 200) == enter(first, 200) == 124
+    assert [enter(name, 200) for name in (b"a", b"b", b"c", b"d")] == [124, 124, 124, 0]
+    pulls.leave(answers[first])
+    assert enter(b"d", 1) == 1
 
 
 async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
