@@ -36,8 +36,6 @@ RECENT_EVENTS_MAX: Final = 1024
 RECENT_BYTES_MAX: Final = 4 * 1024 * 1024
 PROGRESS_S: Final = 5.0
 """How often a watch without changes gets the current revision."""
-PROGRESS_REQUEST_S: Final = 0.05
-"""Progress requests on one stream within this time are sent as one."""
 ALL: Final = b"\0"
 """The range end of an interval without an upper bound."""
 PREFIX_BYTES_MAX: Final = 256
@@ -180,11 +178,12 @@ class Stream:
         self.floor = position
         """All events after this revision are in `recent`."""
         self.subscribers = SubscriberIndex()
-        self.progress_wanted: dict[Subscriber, None] = {}
+        self.progress_wanted: dict[Subscriber, int] = {}
+        """The subscribers that wait for a progress notification, and its lowest revision."""
         self.paused = False
         self._recent: deque[tuple[WatchResponse, int]] = deque()
         self._events = self._bytes = 0
-        self._progress_sent_s = self.progress_requested_s = -math.inf
+        self._progress_sent_s = -math.inf
 
     def can_serve(self, interest: Interest, position: int) -> bool:
         """True if a watch with this interest can continue here from `position` without a gap."""
@@ -203,7 +202,6 @@ class Stream:
         """Remove a subscriber. It can continue on another stream from its position."""
         subscriber.position = max(subscriber.position, self.position)
         self.subscribers.remove(subscriber)
-        self.progress_wanted.pop(subscriber, None)
 
     def deliver(self, response: WatchResponse, now_s: float) -> list[Subscriber]:
         """Deliver events to the watches that match, and return their subscribers.
@@ -214,15 +212,17 @@ class Stream:
         notified = self.subscribers.deliver(response)
         if response.events:
             self._keep(response)
+        wanted = self.progress_wanted.items()
+        due = {one: None for one, revision in wanted if revision <= response.revision}
+        for subscriber in due:
+            del self.progress_wanted[subscriber]
         if now_s - self._progress_sent_s >= PROGRESS_S:
             self._progress_sent_s = now_s
             busy = set(notified)
-            self.progress_wanted |= {one: None for one in self.subscribers if one not in busy}
-        if self.progress_wanted:
-            progress_wanted, self.progress_wanted = self.progress_wanted, {}
-            for subscriber in progress_wanted:
-                # a watch that starts in the future needs no earlier events
-                subscriber.take(WatchResponse(max(response.revision, subscriber.position), ()))
+            due |= {one: None for one in self.subscribers if one not in busy}
+        for subscriber in due:
+            # a watch that starts in the future needs no earlier events
+            subscriber.take(WatchResponse(max(response.revision, subscriber.position), ()))
         return notified
 
     def _keep(self, response: WatchResponse) -> None:
@@ -245,6 +245,8 @@ class Streams:
         self._core = core
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[Subscriber, Stream] = {}
+        self._progress_wanted: dict[Subscriber, int] = {}
+        """The open progress requests of subscribers that are on no stream at the moment."""
         self._too_wide = False
         """The client may not read the range that covers all watches."""
 
@@ -263,11 +265,9 @@ class Streams:
         return None
 
     def remove(self, subscriber: Subscriber) -> None:
-        """Remove a subscriber."""
-        stream = self._stream_of.pop(subscriber, None)
-        if stream is not None:
-            stream.leave(subscriber)
-            self._end_if_unused(stream)
+        """Remove a subscriber for good."""
+        self._detach(subscriber)
+        self._progress_wanted.pop(subscriber, None)
 
     def remembers(self, subscriber: Subscriber) -> bool:
         """True if the past events for a new subscriber are buffered. They may be compacted."""
@@ -288,24 +288,13 @@ class Streams:
             stream.paused = False
             self._core.pause(stream.number, paused=False)
 
-    def request_progress(self, subscriber: Subscriber, now_s: float) -> bool:
-        """Request a progress notification. If False, call `send_progress_requests` a bit later."""
+    def request_progress(self, subscriber: Subscriber, revision: int) -> None:
+        """Request a progress notification at `revision` or later. Open requests get one answer."""
         stream = self._stream_of.get(subscriber)
-        if stream is None:
-            return True
-        stream.progress_wanted[subscriber] = None
-        if now_s - stream.progress_requested_s < PROGRESS_REQUEST_S:
-            return False
-        stream.progress_requested_s = now_s
-        self._core.request_progress(stream.number)
-        return True
-
-    def send_progress_requests(self, now_s: float) -> None:
-        """Send the requests that were held back, unless they have been answered meanwhile."""
-        for stream in self._streams.values():
-            if stream.progress_wanted:
-                stream.progress_requested_s = now_s
-                self._core.request_progress(stream.number)
+        wanted = self._progress_wanted if stream is None else stream.progress_wanted
+        wanted[subscriber] = max(revision, wanted.get(subscriber, 0))
+        if stream is not None:
+            self._core.request_progress(stream.number, revision)
 
     def take(self, update: Delivery | Cancelled | Denied, now_s: float) -> None:
         """Pass the core's output for a stream to its subscribers."""
@@ -359,15 +348,25 @@ class Streams:
     def _join(self, stream: Stream, subscriber: Subscriber) -> None:
         self._stream_of[subscriber] = stream
         stream.join(subscriber)
+        if subscriber in self._progress_wanted:
+            self.request_progress(subscriber, self._progress_wanted.pop(subscriber))
         if subscriber.is_full:
             self._hold(stream, subscriber)
+
+    def _detach(self, subscriber: Subscriber) -> None:
+        stream = self._stream_of.pop(subscriber, None)
+        if stream is not None:
+            stream.leave(subscriber)
+            if subscriber in stream.progress_wanted:
+                self._progress_wanted[subscriber] = stream.progress_wanted.pop(subscriber)
+            self._end_if_unused(stream)
 
     def _hold(self, stream: Stream, subscriber: Subscriber) -> None:
         """Pause a slow consumer's stream, or detach the consumer if the stream is shared."""
         if self._stream_of.get(subscriber) is not stream:
             return
         if len(stream.subscribers) > 1:
-            self.remove(subscriber)
+            self._detach(subscriber)
         elif not stream.paused:
             stream.paused = True
             self._core.pause(stream.number, paused=True)
@@ -387,7 +386,7 @@ class Streams:
         """End a stream and return its subscribers."""
         subscribers = list(stream.subscribers)
         for subscriber in subscribers:
-            self.remove(subscriber)
+            self._detach(subscriber)
         self._end(stream)
         return subscribers
 

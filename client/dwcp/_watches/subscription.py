@@ -11,7 +11,7 @@ from typing import Final, Protocol, Self
 
 from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp._watches.broadcast import PROGRESS_REQUEST_S, Interest, Streams
+from dwcp._watches.broadcast import Interest, Streams
 from dwcp._watches.watch_core import WatchCore, size_bytes_of
 from dwcp.results import WatchResponse
 from dwcp.wire.envelope import Busy, Rejected
@@ -133,9 +133,9 @@ class Subscription:
             self._watches.resume(self)
         return response
 
-    def request_progress(self) -> None:
-        """Request an immediate progress notification, even if there are no events."""
-        self._watches.request_progress(self)
+    def request_progress(self, revision: int = 1) -> None:
+        """Request a progress notification at `revision` or later. The revision must exist."""
+        self._watches.request_progress(self, revision)
 
     @property
     def is_full(self) -> bool:
@@ -189,7 +189,6 @@ class Subscriptions:
         self._on_lie = on_lie
         self._watches: dict[Subscription, None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._is_progress_held = False
         self._failure: errors.DWCPError | None = None
 
     def add(self, watch: Subscription, *, resumes: bool) -> None:
@@ -217,13 +216,11 @@ class Subscriptions:
             self.streams.resume(watch)
             self._carry_out()
 
-    def request_progress(self, watch: Subscription) -> None:
-        """Request a progress notification."""
-        is_sent = self.streams.request_progress(watch, time.monotonic())
-        if not is_sent and not self._is_progress_held:
-            self._is_progress_held = True
-            asyncio.get_running_loop().call_later(PROGRESS_REQUEST_S, self._send_progress_requests)
-        self._carry_out()
+    def request_progress(self, watch: Subscription, revision: int) -> None:
+        """Request a progress notification at `revision` or later."""
+        if watch in self._watches:
+            self.streams.request_progress(watch, revision)
+            self._carry_out()
 
     def changed(self, member: int, *, up: bool) -> None:
         """A connection was made or lost."""
@@ -254,11 +251,6 @@ class Subscriptions:
         for watch in list(self._watches):
             watch.fail(failure)
             self.remove(watch)
-
-    def _send_progress_requests(self) -> None:
-        self._is_progress_held = False
-        self.streams.send_progress_requests(time.monotonic())
-        self._carry_out()
 
     def _retry(self) -> None:
         self.core.retry()

@@ -27,6 +27,9 @@ A member is pulled only while few of its events await confirmation, and while th
 This limits a watch's memory. Empty pages use none, so they are counted instead: a member that has
 sent too many is not pulled until the shell calls `tick`.
 
+A progress request names a revision, and stays open until f+1 members have answered at or after it.
+A member has at most one such pull to answer, so requests that arrive meanwhile cost it nothing.
+
 Sans-IO, like session.py.
 """
 
@@ -108,7 +111,7 @@ class _Claims(Struct):
 
     after: Place
     asked: bytes | None = None
-    prompt: bool = False
+    prompt_at: int = 0
     revisions: deque[RevisionEvents] = field(default_factory=deque)
     part: list[WatchEvent] = field(default_factory=list)
     part_bytes: int = 0
@@ -143,7 +146,9 @@ class _Watch(Struct):
     compaction_ticks: int = 0
     """0, or one more than the calls of `tick` since f+1 members reported a compaction."""
     heard: set[int] | None = None
-    """The members that answered since the progress request, or None if there was none."""
+    """The members that answered since the progress request, or None if none is open."""
+    progress_revision: int = 1
+    """The highest revision that a progress request has named."""
 
 
 class WatchCore:
@@ -198,15 +203,21 @@ class WatchCore:
             watch.paused = paused
             self._pull_all(watch)
 
-    def request_progress(self, number: int) -> None:
-        """Request a progress notification, even if there are no events."""
+    def request_progress(self, number: int, revision: int = 1) -> None:
+        """Request a progress notification at `revision` or later, even if there are no events."""
         watch = self._watches.get(number)
         if watch is None:
             return
-        watch.heard = set()
+        watch.progress_revision = max(watch.progress_revision, revision)
+        if watch.heard is None:
+            watch.heard = set()
         for member in sorted(self._connected):
-            self._forget(member, watch.claims[member])
-            self._pull(watch, member, prompt=True)
+            claims = watch.claims[member]
+            if claims.last_complete < watch.progress_revision:
+                watch.heard.discard(member)
+            if not claims.prompt_at and member not in watch.heard:
+                self._forget(member, claims)
+            self._pull(watch, member)
 
     def epoch_changed(self) -> None:
         """Continue with the members of a newly verified epoch record."""
@@ -220,7 +231,7 @@ class WatchCore:
             for member in self._connected:
                 self._forget(member, watch.claims[member])
             if watch.heard is not None:
-                self.request_progress(watch.number)
+                watch.heard = set()
             self._advance(watch)
 
     def connected(self, member: int) -> None:
@@ -287,7 +298,8 @@ class WatchCore:
         else:
             claims = watch.claims[member]
             self._forget(member, claims)
-            if claims.prompt and watch.heard is not None:
+            has_reached = message.upto >= (watch.progress_revision, LAST)
+            if claims.prompt_at and has_reached and watch.heard is not None:
                 watch.heard.add(member)
             self._take(watch, member, claims, message)
             self._advance(watch)
@@ -313,7 +325,7 @@ class WatchCore:
         for member in sorted(self._connected):
             self._pull(watch, member)
 
-    def _pull(self, watch: _Watch, member: int, *, prompt: bool = False) -> None:
+    def _pull(self, watch: _Watch, member: int) -> None:
         claims = watch.claims[member]
         if claims.asked is None and claims.last_complete < watch.delivered and not claims.part:
             claims.after = (watch.delivered, LAST)  # earlier events are no longer needed
@@ -322,7 +334,7 @@ class WatchCore:
         if (
             watch.paused
             or member in self.lies
-            or (member in self._throttled and not prompt)
+            or member in self._throttled
             or member not in self._connected
             or claims.asked is not None
             or claims.compact_revision
@@ -330,6 +342,8 @@ class WatchCore:
             or claims.ahead_bytes >= AHEAD_BYTES_MAX
         ):
             return
+        is_prompted = watch.heard is not None and member not in watch.heard
+        claims.prompt_at = watch.progress_revision if is_prompted else 0
         pull = Pull(
             watch.number,
             watch.key,
@@ -337,10 +351,10 @@ class WatchCore:
             claims.after,
             watch.filters,
             watch.prev_kv,
-            prompt,
+            claims.prompt_at,
             watch.resumes,
         )
-        claims.asked, claims.prompt = pull.digest(), prompt
+        claims.asked = pull.digest()
         self._asked[member, claims.asked] = watch
         self._out.send.append((member, pull))
 
@@ -383,7 +397,7 @@ class WatchCore:
         if problem is not None:
             return self._convict(member, problem)
         # A liar could keep the client busy by answering every pull at once with nothing.
-        if not events and not claims.prompt:
+        if not events and not (claims.prompt_at and page.upto >= (claims.prompt_at, LAST)):
             self._empty_pages[member] += 1
             if self._empty_pages[member] > EMPTY_PAGES_MAX + len(self._watches):
                 self._throttled.add(member)
@@ -444,7 +458,9 @@ class WatchCore:
             self._out.updates.append(Delivery(watch.number, revision, decode_events(data)))
             self._settle(watch, revision, data)
         is_progress_due = (
-            watch.heard is not None and len(watch.heard - self.lies.keys()) >= self._needed
+            watch.heard is not None
+            and len(watch.heard - self.lies.keys()) >= self._needed
+            and watch.delivered >= watch.progress_revision
         )
         if is_progress_due:
             watch.heard = None
@@ -499,7 +515,8 @@ class WatchCore:
 
 def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:
     """True if a page covers only what others have confirmed. It is dropped without a check."""
-    is_plain = not (page.compact_revision or claims.prompt or claims.part)
+    is_awaited = claims.prompt_at and watch.heard is not None
+    is_plain = not (page.compact_revision or is_awaited or claims.part)
     return is_plain and claims.after < page.upto <= (watch.delivered, LAST)
 
 

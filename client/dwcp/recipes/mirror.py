@@ -235,9 +235,9 @@ class Mirror:
 
         wait_ms = 0
         while not await self._wait_until(has_reached, wait_ms):
-            wait_ms = int(RETRY_S * 1000)  # a lagging member may answer with an older revision
+            wait_ms = int(RETRY_S * 1000)  # after a compaction, another watch takes over
             if self._watch is not None:
-                self._watch.request_progress()
+                self._watch.request_progress(revision)
 
     async def _wait_until(self, holds: Callable[[], bool], timeout_ms: int | None) -> bool:
         with suppress(TimeoutError):

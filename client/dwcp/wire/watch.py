@@ -44,8 +44,8 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     """Ask for the events in [key, range_end) after a position.
 
     The interval is given as in RangeRequest. `watch` is a number that the client chooses for each
-    watch. A replica keeps only the newest pull of each watch. With `prompt`, the replica answers at
-    once, even without events.
+    watch. A replica keeps only the newest pull of each watch. If `prompt_at` is above 0, the
+    replica answers as soon as it has executed that revision, even without events.
 
     As in etcd, a watch cannot start at a compacted position. `resumes` means that the watch has
     started already. It can then skip compacted revisions in which none of its keys changed.
@@ -57,7 +57,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     after: Place
     filters: tuple[Filter, ...] = ()
     prev_kv: bool = False
-    prompt: bool = False
+    prompt_at: Count = 0
     resumes: bool = False
 
     def digest(self) -> bytes:

@@ -1,7 +1,8 @@
 """etcd's Watch service: several watches on one stream, in order, each event once.
 
 A watch delivers only events on which f+1 replicas agree. A progress request is answered with
-a revision once every watch of the stream has received all events up to it.
+a revision once every watch of the stream has received all events up to it. That revision is at
+least that of every answer which the gateway had given before the request.
 
 The client shares its subscriptions among all streams, and reports progress whenever it learns of
 some. A caller gets only the notifications that its own stream has asked for.
@@ -40,9 +41,7 @@ FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
 """As in etcd, responses of this size are split into fragments if the client asked for that."""
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
-PROGRESS_WAIT_S: Final = 0.2
-PROGRESS_EACH_S: Final = 0.0002
-"""Extra time for each watch of the stream."""
+"""As in etcd, a progress request gets no answer if some watch stays behind another's events."""
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
 NO_WATCH: Final = -1
@@ -137,6 +136,7 @@ class _Stream:
         self._sent_revision = 0
         self._advanced = asyncio.Event()
         self._progress: asyncio.Task[None] | None = None
+        self._is_progress_asked = False
         self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
@@ -182,8 +182,9 @@ class _Stream:
                 await self._cancel(request.cancel_request.watch_id)
             case "progress_request":
                 await self._backend.rights.permit_method("Watch.Watch")
+                self._is_progress_asked = True
                 if not self._closing and (self._progress is None or self._progress.done()):
-                    self._progress = self.start(self._report_progress())
+                    self._progress = self.start(self._answer_progress_requests())
 
     async def _put(self, item: _Queued) -> None:
         """Wait for room. Until the item is queued, `_deliver_now` lets nothing overtake it."""
@@ -390,23 +391,28 @@ class _Stream:
             for entry in self._watches.values():
                 if entry.wants_progress and entry.is_idle:
                     entry.is_progress_due = True
-                    entry.watch.request_progress()
+                    entry.watch.request_progress(self._backend.newest)
                 entry.is_idle = True
+
+    async def _answer_progress_requests(self) -> None:
+        """Answer one request at a time. Those that arrive meanwhile share the next answer."""
+        while self._is_progress_asked:
+            self._is_progress_asked = False
+            await self._report_progress()
 
     async def _report_progress(self) -> None:
         """Report the revision that all watches have reached, never one below a sent event."""
         for _ in range(PROGRESS_TRIES):
+            wanted = self._backend.newest
             before = {entry: entry.updates for entry in self._watches.values()}
             for entry in before:
-                entry.watch.request_progress()
-            try:
-                async with asyncio.timeout(PROGRESS_WAIT_S + len(before) * PROGRESS_EACH_S):
-                    for entry, updates in before.items():
-                        while entry.updates == updates and self._is_running(entry):
-                            self._advanced.clear()
-                            await self._advanced.wait()
-            except TimeoutError:
-                continue
+                entry.watch.request_progress(wanted)
+            for entry, updates in before.items():
+                while self._is_running(entry) and (
+                    entry.updates == updates or entry.revision < wanted
+                ):
+                    self._advanced.clear()
+                    await self._advanced.wait()
             revision = self._reached()
             if revision is not None:
                 header = self._backend.header(revision)

@@ -14,6 +14,7 @@ from dwcp import errors
 from dwcp._watches import broadcast
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.subscription import EVENTS_WAITING_MAX
+from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
@@ -21,7 +22,7 @@ from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
 from dwcp_replica.node.clients import pending_pulls
 from support.client.loopback import Loopback
-from support.client.watching import shown, take
+from support.client.watching import Watching, shown, take
 from support.replica.wait import until
 
 
@@ -224,6 +225,29 @@ async def test_each_progress_request_is_answered(
             assert await watch.poll(20_000) is not None
 
 
+def test_a_progress_request_follows_its_watch_to_another_stream() -> None:
+    class Consumer:
+        is_full = False
+
+        def __init__(self, interest: Interest) -> None:
+            self.interest, self.position, self.responses = interest, 1, []
+            self.take = self.responses.append
+
+    world = Watching()
+    shared = broadcast.Streams(world.core)
+    narrow, wide = Consumer(Interest(b"k", b"")), Consumer(Interest(b"a", b"z"))
+    shared.add(narrow)
+    shared.add(wide)
+    shared.request_progress(narrow, 3)
+    number = shared._stream_of[wide].number
+    shared.take(Delivery(number, 1), 0.0)
+    assert len(shared) == 1, "merged"
+    assert {(pull.watch, pull.prompt_at) for pull in world.pulls().values()} == {(number, 3)}
+    for revision in (2, 3, 4):
+        shared.take(Delivery(number, revision), 0.0)
+    assert narrow.responses == [WatchResponse(3, ())]
+
+
 def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
     responses: list[WatchResponse] = []
 
@@ -232,6 +256,6 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
 
     stream, consumer = broadcast.Stream(1, Consumer.interest, 1), Consumer()
     stream.join(consumer)
-    stream.progress_wanted[consumer] = None
+    stream.progress_wanted[consumer] = 1
     stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)
     assert [(one.revision, len(one.events)) for one in responses] == [(2, 1), (2, 0)]

@@ -6,7 +6,7 @@ import itertools
 
 import msgspec
 
-from dwcp._watches.watch_core import EMPTY_PAGES_MAX
+from dwcp._watches.watch_core import EMPTY_PAGES_MAX, Delivery
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, WatchEvent
 from support.client.watching import Watching
@@ -88,11 +88,53 @@ def test_a_progress_request_is_answered_across_a_change_of_epoch() -> None:
     world.core.request_progress(world.watch)
     following = world.next_record(world.members.genesis.members)
     for member, pull in world.pulls().items():
-        assert pull.prompt
+        assert pull.prompt_at
         world.tell(member, pull, record=following)
     world.enter(world.members.genesis.members)
     again = world.pulls()
-    assert all(pull.prompt for pull in again.values())
+    assert all(pull.prompt_at for pull in again.values())
+
+
+def test_progress_requests_share_the_pulls_that_are_out() -> None:
+    world = Watching()
+    world.pulls()
+    world.core.request_progress(world.watch, 2)
+    first = world.pulls()
+    for revision in range(3, 100):
+        world.core.request_progress(world.watch, revision)
+    assert not world.pulls()
+    for member in (0, 1):
+        world.tell_events(member, first[member], upto=(2, LAST))
+        assert world.asked[member].prompt_at == 99, "the later requests are not lost"
+
+
+def test_a_member_that_answers_too_early_does_not_end_a_progress_request() -> None:
+    world = Watching()
+    world.core.request_progress(world.watch, 5)
+    asked = world.pulls()
+    world.tell_events(1, asked[1], upto=(5, LAST))
+    pull, pages = asked[0], 0
+    while pull is not None and pages < 10 * EMPTY_PAGES_MAX:
+        world.tell_events(0, pull, upto=(1, LAST))
+        pull, pages = world.asked.get(0), pages + 1
+    assert pages == EMPTY_PAGES_MAX + 2
+    world.core.disconnected(2)
+    world.core.connected(2)
+    again = world.pulls()[2]
+    assert again.prompt_at == 5
+    world.core.received(2, world.signed_page(2, again, upto=(5, LAST)))
+    assert world.core.poll().updates == [Delivery(world.watch, 5)]
+
+
+def test_many_progress_requests_do_not_throttle_a_member_that_answers_last() -> None:
+    world = Watching()
+    asked = world.pulls()
+    for _ in range(EMPTY_PAGES_MAX + 3):
+        world.core.request_progress(world.watch)
+        asked = world.pulls()
+        for member in (0, 1, 2):
+            world.tell_events(member, asked[member], upto=(1, LAST))
+    assert 2 in world.asked
 
 
 def changed(key: bytes, *, compacted: bool = False, before: bytes = b"old") -> WatchEvent:

@@ -78,14 +78,11 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
     await stream.create(b"busy")
     for _ in range(3):
         revision = (await gateway.client.put("elsewhere", "x")).revision
-        async with asyncio.timeout(WAIT_S):
-            reached = 0
-            while reached < revision:  # members may lag behind the answer to the put
-                await stream.ask(progress_request=pb.WatchProgressRequest())
-                progress = await stream.next()
-                assert (progress.watch_id, len(progress.events)) == (-1, 0)
-                reached = progress.header.revision
-        assert reached == revision
+        await keys.get(gateway.backend, pb.RangeRequest(key=b"any"))  # as Kubernetes does
+        await stream.ask(progress_request=pb.WatchProgressRequest())
+        progress = await stream.next()
+        assert (progress.watch_id, progress.header.revision) == (-1, revision)
+        assert not progress.events
     await gateway.client.put("busy", "x")
     await stream.ask(progress_request=pb.WatchProgressRequest())
     first, second = await stream.next(), await stream.next()
@@ -93,6 +90,20 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
         first, second = second, first
         assert second.header.revision < first.header.revision
     assert first.events[0].kv.key == b"busy"
+
+
+async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Running) -> None:
+    stream, request = watches._Stream(gateway.backend), pb.WatchRequest(progress_request={})
+    async with asyncio.timeout(WAIT_S):
+        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        await stream.next()
+        await stream._handle(request)
+        await asyncio.sleep(0)  # the first request goes to the members
+        for _ in range(100):
+            await stream._handle(request)
+        await stream._progress
+    assert stream._responses.qsize() == 2
+    await stream.close()
 
 
 async def test_a_watch_from_a_future_revision_changes_no_header(

@@ -100,12 +100,16 @@ class Watching:
         self, member: int, pull: Pull, *events: WatchEvent, upto: Place = (2, LAST)
     ) -> list[Delivery]:
         """Have a member answer with these events."""
+        self.core.received(member, self.signed_page(member, pull, *events, upto=upto))
+        return self.delivered()
+
+    def signed_page(self, member: int, pull: Pull, *events: WatchEvent, upto: Place) -> Page:
+        """A first member's page with these events."""
         genesis = self.members.genesis
         page = Page(pull.digest(), upto, encode_events(events), 0, 0, member, bytes(64))
         signer = self.members.signers[member]
         signed = page_signing_bytes(scope_of(genesis, genesis), page)
-        self.core.received(member, replace(page, sig=signer.sign(signed)))
-        return self.delivered()
+        return replace(page, sig=signer.sign(signed))
 
     def page(self, member: int, pull: Pull, value: bytes, record: CertifiedRecord | None) -> Page:
         """A member's page for revision 2, signed under the given record or the current one."""

@@ -99,7 +99,7 @@ class PendingPulls:
         if self._total + added > PULLS_MAX or self._held[client] + added > PULLS_PER_CLIENT_MAX:
             return False
         waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
-        if old is not None and replace(old.pull, prompt=pull.prompt, resumes=pull.resumes) == pull:
+        if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
             # the same question again: what was examined may be compacted by now
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
@@ -188,7 +188,7 @@ class PendingPulls:
         return [waiting for waiting in due if self._is_waiting(waiting)]
 
     def _matched(self) -> Iterator[_Waiting]:
-        """The pulls that new events may match. The others move past these events."""
+        """The pulls that new events may match, or whose revision has come. The others move on."""
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
         if not self._waiting or written == set():
@@ -199,7 +199,8 @@ class PendingPulls:
             if waiting in new:  # it searches the whole history
                 continue
             at = bisect_left(keys, waiting.pull.key)
-            if written is None or (at < len(keys) and covers(waiting.pull, keys[at])):
+            may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
+            if may_match or 0 < waiting.pull.prompt_at <= self._seen_revision:
                 yield waiting
             elif waiting.quiet < seen:
                 waiting.quiet = seen

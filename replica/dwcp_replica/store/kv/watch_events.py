@@ -30,7 +30,7 @@ class PulledEvents(Struct, frozen=True):
 
 def needs_answer(pull: Pull, page: PulledEvents) -> bool:
     """True if the client needs this answer now. Otherwise its pull waits."""
-    if page.events or page.compact_revision or pull.prompt:
+    if page.events or page.compact_revision or 0 < pull.prompt_at <= page.upto[0]:
         return True
     # A client delivers nothing before a revision's end. But it pulls again at once, so a replica
     # that has not executed the revision yet must not answer.

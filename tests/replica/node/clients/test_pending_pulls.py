@@ -24,6 +24,17 @@ async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
     assert len(pages) == (after[0] == 1)
 
 
+async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None:
+    driver, pages = Driver(), []
+    session = driver.open()
+    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST), prompt_at=3), pages.append)
+    for number in (1, 2, 3):
+        driver.one(envelope(session, number, PutRequest(b"other")))
+        await pulls._serve()
+    assert [page.upto for page in pages] == [(3, LAST)]
+
+
 async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     driver = Driver()
     session = driver.open()
