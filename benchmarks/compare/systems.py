@@ -21,7 +21,7 @@ from support.peers.build import ensure
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
 
-READY_S: Final = 30.0
+READY_S: Final = 120.0
 
 
 @dataclass
@@ -107,6 +107,8 @@ class Dwcp(Cluster):
         """Raises AssertionError when they are not ready in time."""
         pids = [self._processes.start(place).pid for place in self._processes.places]
         places = self._processes.places
+        for place in places:  # on a busy machine, this takes longer than the tests' harness waits
+            await eventually(f"{place.url}/healthz", lambda _text: True)
         async with Http() as http:
             operator = Operator(http, [self._processes.client])
             operator.protocol, operator.trust = self.protocol, self._trust
