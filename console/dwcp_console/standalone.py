@@ -13,7 +13,7 @@ from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
-from dwcp_runtime.http_server import HttpServer, redirect_to, runner_of
+from dwcp_runtime.http_server import CONSOLE_LINE_BYTES_MAX, HttpServer, redirect_to, runner_of
 
 
 async def serve(
@@ -47,7 +47,7 @@ async def serve(
         app.router.add_get("/readyz", readyz)
         app.router.add_get("/metrics", scrape)
         app.add_subapp(prefix, Console(site).application())
-        server = HttpServer(runner_of(app, shutdown_s=1))
+        server = HttpServer(runner_of(app, shutdown_s=1, line_bytes_max=CONSOLE_LINE_BYTES_MAX))
         try:
             # Users sign in with Kubernetes tokens, which must not cross the network unencrypted.
             on_ready(await server.start("127.0.0.1" if context is None else "", port, context))

@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 import { useLatest, useStream } from "./api";
-import { bytesOf, clock, count, hexOf, keyBytes, keyText, plural, size } from "./format";
+import { brief, bytesOf, clock, count, hexOf, keyBytes, keyText, plural, size } from "./format";
 import { Detail, Value } from "./key";
 import { Leases } from "./leases";
 import { KeepsFocus, Loading, Notice, Pager, Panel } from "./parts";
@@ -11,6 +11,7 @@ import { go, link, type Route } from "./route";
 import type { Listing, Row, Session } from "./types";
 
 const REFRESH_MS = 700;
+const TRAIL_MAX = 16;
 const FEED_MAX = 100;
 
 /** What the address says. `prefix` is text (see keyText); `start` and `key` are hexadecimal. */
@@ -104,12 +105,14 @@ function Keys({ route, session }: { route: Route; session: Session | null }) {
 /** The folders above a prefix, to go back up. */
 function Trail({ place }: { place: Place }) {
   const parts = (place.prefix ?? "").split("/").slice(0, -1);
+  // Each link contains its whole prefix, so the upper folders of a very deep one share a link.
+  if (parts.length > TRAIL_MAX) parts.unshift(parts.splice(0, parts.length - TRAIL_MAX + 1).join("/"));
   return (
     <nav class="trail" aria-label="Folder">
       <a href={link("data", { flat: place.flat })}>All keys</a>
       {parts.map((part, at) => (
         <a key={at} class="key" href={link("data", { flat: place.flat, prefix: `${parts.slice(0, at + 1).join("/")}/` })}>
-          {part}/
+          {brief(part)}/
         </a>
       ))}
     </nav>
@@ -130,7 +133,7 @@ function Rows({ page, place, busy, changed }: { page: Listing; place: Place; bus
         {page.rows.map((row) => {
           const bytes = bytesOf(row.key);
           const [whole, hex] = [keyText(bytes), hexOf(bytes)];
-          const name = keyText(bytes.subarray(folder)) || whole;
+          const name = brief(keyText(bytes.subarray(folder)) || whole);
           return row.type === "folder" ? (
             <li key={row.key}>
               <a href={link("data", { prefix: whole })} title={whole} class={changed.some((one) => one.startsWith(hex)) ? "folder changed" : "folder"}>
@@ -203,7 +206,7 @@ function Feed({ feed }: { feed: Heard[] }) {
       <ol tabIndex={0}>
         {feed.map(({ atMs, change }) => (
           <li key={`${change.revision}-${change.key}`}>
-            <time>{clock(atMs)}</time> <span class="key">{keyText(change.key)}</span> <Value row={change} />
+            <time>{clock(atMs)}</time> <span class="key">{brief(keyText(change.key))}</span> <Value row={change} />
           </li>
         ))}
       </ol>

@@ -31,6 +31,16 @@ export function keyText(key: string | Uint8Array): string {
   return text;
 }
 
+const NAME_LETTERS_MAX = 1024;
+
+/** A name without its middle if it is very long. Keys often differ only at the end. */
+export function brief(name: string): string {
+  if (name.length <= NAME_LETTERS_MAX) return name;
+  const half = NAME_LETTERS_MAX / 2;
+  // A cut must not split a surrogate pair.
+  return `${name.slice(0, half).replace(/[\ud800-\udbff]$/, "")}…${name.slice(-half).replace(/^[\udc00-\udfff]/, "")}`;
+}
+
 export function keyBytes(text: string): Uint8Array {
   const parts = text.split(/\\x([0-9a-fA-F]{2})/);
   return Uint8Array.from(parts.flatMap((part, at) => (at % 2 === 1 ? [parseInt(part, 16)] : [...new TextEncoder().encode(part)])));

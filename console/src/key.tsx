@@ -2,7 +2,7 @@
 
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { call, useLatest } from "./api";
-import { base64Of, bytesOf, count, hexOf, keyBytes, keyText, shown, size, textOf } from "./format";
+import { base64Of, brief, bytesOf, count, hexOf, keyBytes, keyText, shown, size, textOf } from "./format";
 import { Loading, Notice, Panel } from "./parts";
 import { may } from "./rights";
 import { go } from "./route";
@@ -101,7 +101,7 @@ function OldKey(props: { hex: string; session: Session | null; close: () => void
   const writable = may(props.session, "write", name);
   const type = (text: string | null) => setDraft(text === null ? null : { text, base: draft?.base ?? entry?.modRevision ?? 0 });
   return (
-    <Panel title={keyText(name)} class="detail keyed" aside={<Close close={props.close} />}>
+    <Panel title={brief(keyText(name))} class="detail keyed" aside={<Close close={props.close} />}>
       {problem && <Notice>{problem}</Notice>}
       {!(entry && props.session) && !problem && <Loading />}
       {entry && props.session && <Editor entry={entry} draft={draft} type={type} writable={writable} reload={reload} />}

@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { call, useLoaded } from "./api";
-import { bytesOf, count, duration, keyText, plural } from "./format";
+import { brief, bytesOf, count, duration, keyText, plural } from "./format";
 import { Loading, Notice, Panel, Scroll, Sign } from "./parts";
 import { may } from "./rights";
 import type { Lease, Session } from "./types";
@@ -73,7 +73,7 @@ function LeaseRow({ lease, revoke }: { lease: Lease; revoke: (() => void) | null
         {duration(lease.grantedTtlS * 1000)}
       </td>
       <td class="mono">
-        {lease.keys.length === 0 ? "–" : lease.keys.map((key) => <div key={key}>{keyText(key)}</div>)}
+        {lease.keys.length === 0 ? "–" : lease.keys.map((key) => <div key={key}>{brief(keyText(key))}</div>)}
         {lease.moreKeys && <small>and more</small>}
       </td>
       <td class="number">

@@ -1,6 +1,6 @@
 // What the signed-in user may do. The members enforce it; the page only hides what would fail.
 
-import { bytesOf, hexOf, keyText } from "./format";
+import { brief, bytesOf, hexOf, keyText } from "./format";
 import { link } from "./route";
 import type { Right, Session } from "./types";
 
@@ -37,7 +37,7 @@ export function Rights({ rights, linked = false }: { rights: Right[] | null; lin
 function Keys({ right, linked }: { right: Right; linked: boolean }) {
   const key = bytesOf(right.key);
   const end = bytesOf(right.rangeEnd);
-  const name = <code>{keyText(key)}</code>;
+  const name = <code>{brief(keyText(key))}</code>;
   const to = (query: Record<string, string>) => (linked ? <a href={link("data", query)}>{name}</a> : name);
   if (end.length === 0) return <>the key {to({ key: hexOf(key) })}</>;
   if (isOpen(end) && compare(key, NO_END) <= 0) return <>all keys</>;
@@ -45,7 +45,7 @@ function Keys({ right, linked }: { right: Right; linked: boolean }) {
   if (isOpen(end)) return <>all keys from {name} on</>;
   return (
     <>
-      keys from {name} up to, but not including, <code>{keyText(end)}</code>
+      keys from {name} up to, but not including, <code>{brief(keyText(end))}</code>
     </>
   );
 }

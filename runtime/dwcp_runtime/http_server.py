@@ -16,6 +16,10 @@ from dwcp_runtime.listener import Accepted, Listener
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+LINE_BYTES_MAX: Final = 8190
+"""aiohttp's limit for the first line of a request."""
+CONSOLE_LINE_BYTES_MAX: Final = 72 * 1024
+"""A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
 _REQUEST_S: Final = 0.0002
 """About what aiohttp takes for a request, besides the parser and the handler."""
 
@@ -24,7 +28,13 @@ _log = logging.getLogger(__name__)
 _log.addFilter(lambda record: not isinstance((record.exc_info or [0, 0])[1], HttpProcessingError))
 
 
-def runner_of(app: web.Application, shutdown_s: float, *, cancels: bool = True) -> web.AppRunner:
+def runner_of(
+    app: web.Application,
+    shutdown_s: float,
+    *,
+    cancels: bool = True,
+    line_bytes_max: int = LINE_BYTES_MAX,
+) -> web.AppRunner:
     """The runner for a `Listener`. With `cancels`, a handler ends when its client disconnects."""
     app.middlewares.insert(0, _metered)
     return web.AppRunner(
@@ -33,6 +43,7 @@ def runner_of(app: web.Application, shutdown_s: float, *, cancels: bool = True) 
         shutdown_timeout=shutdown_s,
         access_log=None,
         logger=_log,
+        max_line_size=line_bytes_max,
         auto_decompress=False,  # a few compressed bytes could cost a thousand times as much
     )
 

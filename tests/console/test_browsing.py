@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dwcp.results import DocumentList
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from dwcp_console.documents import NAMES_MAX, document_names
 from dwcp_gateway.auth.tokens import Caller
 from support.gateway.guarded import HttpCaller, cluster
@@ -19,6 +19,14 @@ async def get(gateway: HttpCaller, route: str, token: str = "", status: int = 20
     async with gateway.console(route, token) as answer:
         assert answer.status == status, route
         return await answer.json()
+
+
+async def test_a_url_can_contain_two_of_the_longest_keys(tmp_path: Path) -> None:
+    key = b"k" * MAX_KEY_BYTES
+    async with cluster(tmp_path) as members:
+        await members.admin.put(key, "value")
+        page = await get(await members.gateway(), f"keys?prefix={key.hex()}&start={key.hex()}")
+        assert [row["value"] for row in page["rows"]] == [b64("value")]
 
 
 async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:

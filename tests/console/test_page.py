@@ -159,6 +159,21 @@ def test_binary_keys_and_long_values_can_be_opened(
     expect(page.get_by_role("link", name=r"\x00é")).to_be_focused()
 
 
+def test_keys_of_16_kib_can_be_listed_and_opened(
+    page: Page, console: str, store: SyncClient
+) -> None:
+    folder = "k/" * 8190
+    for end in ("one", "two"):
+        store.put(f"{folder}/{end}", f"is {end}")
+    page.goto(f"{console}#/data?flat=1")
+    page.get_by_role("link", name="k//two").click()
+    expect(page.get_by_label("Value")).to_have_value("is two")
+    page.goto(f"{console}#/data?prefix={folder}/&start={f'{folder}/two'.encode().hex()}")
+    expect(page.get_by_role("link", name="is two")).to_be_visible()
+    expect(page.get_by_role("link", name="is one")).to_have_count(0)
+    expect(page.get_by_role("navigation", name="Folder").get_by_role("link")).to_have_count(17)
+
+
 def test_leases_are_shown_and_revoked(page: Page, console: str, store: SyncClient) -> None:
     store.put("locks/deploy", "ci-7", lease=store.lease_grant(600).id)
     page.goto(f"{console}#/data?view=leases")

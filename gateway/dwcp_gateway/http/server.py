@@ -40,7 +40,14 @@ from dwcp_gateway.http.openapi import document
 from dwcp_gateway.json_mapping import Json, ObjectSplitter, decode_json, json_of, message_of
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY
-from dwcp_runtime.http_server import redirect_to, release, runner_of, take_turn, trust
+from dwcp_runtime.http_server import (
+    CONSOLE_LINE_BYTES_MAX,
+    redirect_to,
+    release,
+    runner_of,
+    take_turn,
+    trust,
+)
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
 """Enough for a full envelope in base64, plus field names."""
@@ -94,7 +101,7 @@ class JsonServer:
 
     def runner(self) -> web.AppRunner:
         """The aiohttp runner. It cancels handlers on disconnect, so that watches don't leak."""
-        return runner_of(self._application(), SHUTDOWN_S)
+        return runner_of(self._application(), SHUTDOWN_S, line_bytes_max=CONSOLE_LINE_BYTES_MAX)
 
     def _application(self) -> web.Application:
         app = web.Application(middlewares=[self._middleware], client_max_size=BODY_BYTES_MAX)
