@@ -20,11 +20,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from support.gateway.vault import vault_server
 from support.peers.build import ensure
-from support.peers.packages import java_with, node_with, python_with, rust_with
+from support.peers.packages import conda_with, java_with, node_with, python_with, rust_with
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
-from support.sandbox.shell import tail
+from support.sandbox.shell import tail, wait_until
 
 pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -173,6 +174,78 @@ def test_coredns_resolves_the_stored_records(
             addresses.append(resolve("web.test", port))
     assert addresses == ["192.0.2.1", "192.0.2.2", None]
     tell(f"CoreDNS: {len(addresses)} lookups give the stored record")
+
+
+def test_vault_stores_a_path_of_eight_levels(
+    endpoint: Endpoint, tell: Tell, tmp_path: Path
+) -> None:
+    """Vault encrypts each level of a path with those before it, so its keys are long."""
+    folder = "teams/payments/production/eu-west-1/services/checkout/postgres"
+    secret = {"password": "secret"}
+    with vault_server(tmp_path / "standby", endpoint.address) as standby:
+        with vault_server(tmp_path / "active", endpoint.address) as active:
+            shares = active.call("PUT", "sys/init", secret_shares=1, secret_threshold=1)
+            active.token = standby.token = shares["root_token"]
+            active.call("PUT", "sys/unseal", key=shares["keys"][0])
+            active.call("POST", "sys/mounts/kv", type="kv-v2")
+            standby.call("PUT", "sys/unseal", key=shares["keys"][0])
+            with endpoint.replica_killed():
+                active.call("POST", f"kv/data/{folder}/readonly", data=secret)
+        assert not standby.call("GET", "sys/health")["standby"]
+        assert standby.call("GET", f"kv/data/{folder}/readonly")["data"]["data"] == secret
+        assert standby.call("LIST", f"kv/metadata/{folder}")["data"]["keys"] == ["readonly"]
+    longest = max(map(len, endpoint.etcdctl("get", "/vault", "--prefix", "--keys-only").split()))
+    assert longest > 511, "LMDB could store this key as it is"
+    tell(f"Vault: the standby reads a secret whose key has {longest} bytes")
+
+
+def test_seaweedfs_stores_a_file_with_a_long_path(
+    endpoint: Endpoint, tell: Tell, tmp_path: Path
+) -> None:
+    (tmp_path / "filer.toml").write_text(
+        f'[etcd]\nenabled = true\nservers = "{endpoint.address}"\nkey_prefix = "weed."\n'
+        f'timeout = "{RUN_S}s"\n'
+    )
+    options = (
+        "server -dir=. -ip=127.0.0.1 -master.raftHashicorp -master.telemetry=false "
+        "-master.volumeSizeLimitMB=16 -volume.minFreeSpace=0 -filer -filer.localSocket=filer.sock "
+        "-filer.saveToFilerLimit=1024"
+    )
+    command = [conda_with("seaweedfs=4.18") / "weed", *options.split()]
+    ports = {part: free_port() for part in ("master", "volume", "filer")}
+    for part, port in ports.items():
+        command += [f"-{part}.port={port}", f"-{part}.port.grpc={free_port()}"]
+    folder = "/" + "/".join(letter * 240 for letter in "abcdefgh")
+
+    def call(method: str, path: str, data: bytes | None = None) -> bytes:
+        url, headers = f"http://127.0.0.1:{ports['filer']}{path}", {"Accept": "application/json"}
+        request = urllib.request.Request(url, data, headers, method=method)
+        with urllib.request.urlopen(request, timeout=RUN_S) as answer:
+            return bytes(answer.read())
+
+    def missing() -> str:
+        try:
+            call("PUT", "/ready", b"x")
+        except OSError as error:
+            return f"{error}\n{tail(tmp_path / 'log')}"
+        return ""
+
+    with (
+        (tmp_path / "log").open("wb") as log,
+        subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log) as server,
+    ):
+        try:
+            wait_until(missing, timeout_s=RUN_S)
+            with endpoint.replica_killed():
+                call("PUT", f"{folder}/first", b"content")
+                call("POST", f"{folder}/second?mv.from={folder}/first")
+            assert call("GET", f"{folder}/second") == b"content"
+            (entry,) = json.loads(call("GET", f"{folder}/"))["Entries"]
+            assert entry["FullPath"] == f"{folder}/second"
+        finally:
+            server.kill()
+    assert "second" in endpoint.etcdctl("get", f"weed.{folder}", "--prefix", "--keys-only")
+    tell(f"SeaweedFS: a file in a folder of {len(folder)} bytes is written, moved and listed")
 
 
 def resolve(name: str, port: int) -> str | None:
