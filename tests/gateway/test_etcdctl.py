@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from support.gateway.etcdctl import Etcdctl, end, line_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import Running, running
@@ -224,6 +224,7 @@ async def test_etcd_restores_a_snapshot_of_dwcp(
     await gateway.client.execute(
         *(PutRequest(key.encode(), value.encode()) for key, value in values.items())
     )
+    await gateway.client.execute(*(PutRequest(b"%*d" % (MAX_KEY_BYTES, n)) for n in range(3)))
     (granted,) = await ctl.run("lease", "grant", "600")
     lease = granted.split()[1]
     await ctl.run("put", "leased", "v", "--lease", lease)

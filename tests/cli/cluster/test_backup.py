@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from dwcp import Client, SyncClient, errors
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.operations import Access, Grant
+from dwcp.wire.operations import MAX_KEY_BYTES, Access, Grant
 from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.backups.encryption import write_key
@@ -34,6 +34,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 SETTINGS = DocumentSettings(author_bytes=123_456)
 RIGHTS = Access(admin=True, grants=(Grant(b"a", b"z", read=True, write=True),))
+LONG_KEYS = [end.rjust(MAX_KEY_BYTES, "k") for end in "ab"]
 _MAIN = "from dwcp_cli import main; main()"
 
 
@@ -72,13 +73,15 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
     try:
         dwcp("up", "--detach", "-f", file, "--data", old)
         dwcp("put", "--data", old, "key7", "value7")
+        for key in LONG_KEYS:
+            dwcp("put", "--data", old, key, f"ends with {key[-1]}")
         dwcp("doc", "edit", "notes", "--append", "body=precious", "--data", old)
         asyncio.run(_settings(old, change=True))
         row = json.loads(dwcp("backup", "create", "--data", old, "--to", tmp_path, "-o", "json"))
         backup = Path(row["file"])
         dwcp("put", "--data", old, "key7", "is not in the backup")
         verified = json.loads(dwcp("backup", "verify", backup, "--data", old, "-o", "json"))
-        assert (verified["revision"], verified["documents"]) == (2, 1)
+        assert (verified["revision"], verified["documents"]) == (4, 1)
         assert "not to 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
         output = dwcp("recover", "--data", old, "--to", third, code=4)
         assert "which is a quorum" in output
@@ -89,11 +92,11 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "not to 0000" in dwcp(*restore, new, "--genesis", "0" * 64, code=1)
         assert not new.exists()
         assert "is not empty" in dwcp(*restore, old, "--data", old, code=1)
-        assert "Restoring revision 2" in dwcp(*restore, new, "--data", old)
+        assert "Restoring revision 4" in dwcp(*restore, new, "--data", old)
         assert "value7" in dwcp("get", "--data", new, "key7")
         dwcp("put", "--data", new, "after", "restore")
         dwcp("doc", "edit", "notes", "--append", "body= and more", "--data", new)
-        resumed = {"create_request": {"key": "a2V5Nw==", "start_revision": 4}}
+        resumed = {"create_request": {"key": "a2V5Nw==", "start_revision": 6}}
         with urlopen(
             f"http://127.0.0.1:{port}/v3/watch", json.dumps(resumed).encode(), 30
         ) as watch:
@@ -111,6 +114,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         dwcp("down", "--data", new)
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
         assert "restore" in dwcp("get", "--data", third, "after")
+        assert all(f"ends with {key[-1]}" in dwcp("get", "--data", third, key) for key in LONG_KEYS)
         assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
         assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
         chain = dwcp("admin", "verify-chain", "--data", third)

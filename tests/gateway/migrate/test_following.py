@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.wire.operations import MAX_KEY_BYTES
 from dwcp_gateway.migrate.follower import Follower, prepare
 from dwcp_gateway.migrate.key_copy import digest
 from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
@@ -55,6 +56,22 @@ async def test_keys_and_leases_are_copied_and_then_followed(tmp_path: Path) -> N
             await stores.etcd.call("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
             await equal(follower, stores)
             assert await read(stores.dwcp, "leased") is None
+
+
+async def test_the_longest_keys_are_copied_and_a_longer_one_stops_the_copy(tmp_path: Path) -> None:
+    keys = [f"{n:{MAX_KEY_BYTES}}" for n in range(200)]
+    async with both(tmp_path) as stores:
+        await write(stores.etcd, ((key, "copied") for key in keys[::2]))
+        async with following(stores.etcd, stores.dwcp) as follower:
+            await equal(follower, stores)
+            await write(stores.etcd, ((key, "followed") for key in keys[1::2]))
+            request = pb.DeleteRangeRequest(key=keys[1].encode(), range_end=keys[-1].encode())
+            await stores.etcd.call("KV.DeleteRange", request)
+            await equal(follower, stores)
+            assert await read(stores.dwcp, keys[-1]) == "followed"
+        await write(stores.etcd, [(keys[0] + "!", "")])
+        with pytest.raises(MigrationError, match="a key has at most 16384 bytes"):
+            await asyncio.wait_for(Follower(stores.etcd, stores.dwcp).run(), WAIT_S)
 
 
 async def test_following_resumes_without_copying_again(tmp_path: Path) -> None:

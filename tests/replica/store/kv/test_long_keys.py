@@ -24,6 +24,7 @@ from dwcp.wire.operations import (
     RangeRequest,
 )
 from dwcp.wire.watch import LAST, Pull
+from dwcp_replica.consensus.effects import TransferDone
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv import recent_writes
@@ -31,6 +32,7 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.records import MemoryRecords
+from support.consensus.stateful import Stateful
 from support.store.driver import BOB
 
 STEM = b"k" * (MAX_KEY_BYTES - 2)
@@ -105,6 +107,37 @@ def test_the_quota_counts_what_the_keys_take_on_disk(records: LmdbRecords) -> No
         run(store, PutRequest(random.randbytes(MAX_KEY_BYTES)))
     records.commit()
     assert records.live_bytes < 1.25 * store.quota.size_bytes
+
+
+def test_a_checkpoint_writes_and_deletes_long_keys_in_small_steps(records: LmdbRecords) -> None:
+    for key in KEYS[:100]:
+        records.set(key, b"")
+    for index in (1, 2):
+        records.seal(index)
+        assert [records.write(index) for _ in range(5)] == [None] * 5
+        while records.is_writing:
+            records.write(index)
+        assert len(list(records.scan(b""))) == (100 if index == 1 else 0)
+        for key in KEYS[:100]:
+            records.remove(key)
+
+
+def test_a_member_copies_the_keys_that_it_has_missed() -> None:
+    talk = Stateful(timeout_ms=4000)
+    talk.open()
+    talk.write(*map(PutRequest, KEYS[:8]))
+    talk.write(PutRequest(b"short"))
+    talk.crash(3)
+    talk.write(DeleteRangeRequest(KEYS[2], KEYS[4]))
+    for start in range(8, 128, 10):
+        talk.write(*map(PutRequest, KEYS[start : start + 10]))
+    talk.wait(500)
+    talk.restart(3)
+    talk.wait(3000)
+    assert talk.of(3, TransferDone)
+    assert len(set(talk.digests())) == 1
+    copied = run(talk.stores[3].key_store, RangeRequest(b"k", b"l"))
+    assert keys_of(copied) == KEYS[:2] + KEYS[4:128]
 
 
 def test_the_meter_counts_the_bytes_of_keys() -> None:
