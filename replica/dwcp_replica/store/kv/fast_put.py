@@ -85,10 +85,9 @@ def put_run(
             if before.lease:
                 break
             now = (before.create_revision, revision, before.version + 1, value, 0)
-            earlier = tip.place
             jump, further = jumps(tip, event_at)
-            place = (revision, 0, earlier[2] + 1)
-            event = (key, _DELETED, before, earlier, jump, history)
+            place = (revision, 0, tip.place[2] + 1)
+            event = (key, _DELETED, before, tip.place, jump, history)
         elif get(DEAD + key) is not None:
             break
         else:
