@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import lmdb
 
@@ -28,6 +28,8 @@ _LEVEL_BYTES: Final = 32
 SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
+_Transaction: TypeAlias = "lmdb.Transaction[Any]"
+"""It returns bytes, because it is opened without buffers."""
 Walk = Iterator[tuple[bytes, Callable[[], bytes]]]
 """Keys, each with a function that reads its value. Call it before you take the next key."""
 
@@ -39,7 +41,7 @@ class LmdbTable:
         self._main = env.open_db(name)
         self._levels = env.open_db(name + b"-long")
 
-    def get(self, read: lmdb.Transaction, key: bytes) -> bytes | None:
+    def get(self, read: _Transaction, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
         value: bytes | None
         if len(key) <= SHORT_BYTES_MAX:
@@ -50,14 +52,14 @@ class LmdbTable:
         return value
 
     def walk(
-        self, read: lmdb.Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
+        self, read: _Transaction, low: bytes, high: bytes | None, *, reverse: bool = False
     ) -> Walk:
         """Iterate over the keys in [low, high). None for `high` means no upper limit."""
         return self._walk(read, b"", sha256(), (low, high), reverse=reverse)
 
     def _walk(
         self,
-        read: lmdb.Transaction,
+        read: _Transaction,
         prefix: bytes,
         hashed: Any,
         bounds: tuple[bytes, bytes | None],
@@ -91,9 +93,7 @@ class LmdbTable:
                 )
                 yield from self._walk(read, prefix + segment, deeper, rest, reverse=reverse)
 
-    def put(
-        self, write: lmdb.Transaction, keys: Sequence[bytes], values: Mapping[bytes, Any]
-    ) -> None:
+    def put(self, write: _Transaction, keys: Sequence[bytes], values: Mapping[bytes, Any]) -> None:
         """Set these keys to their `values`. It is fastest if the keys are sorted."""
         if max(map(len, keys), default=0) > SHORT_BYTES_MAX:
             for key in keys:
@@ -106,7 +106,7 @@ class LmdbTable:
         with write.cursor(db=self._main) as cursor:
             cursor.putmulti(zip(keys, map(values.__getitem__, keys), strict=True))
 
-    def delete(self, write: lmdb.Transaction, key: bytes) -> None:
+    def delete(self, write: _Transaction, key: bytes) -> None:
         """Remove a key, if it exists."""
         if len(key) <= SHORT_BYTES_MAX:
             write.delete(key, db=self._main)
@@ -119,7 +119,7 @@ class LmdbTable:
                     if cursor.set_range(level) and cursor.key().startswith(level):
                         return  # other keys need the remaining markers
 
-    def pages(self, read: lmdb.Transaction) -> int:
+    def pages(self, read: _Transaction) -> int:
         """The number of pages that the table occupies."""
         stats = map(read.stat, (self._main, self._levels))
         return sum(s["branch_pages"] + s["leaf_pages"] + s["overflow_pages"] for s in stats)
