@@ -107,8 +107,10 @@ sim: setup ## run the simulator with new seeds for a minute
 model: ## search the switching protocol for mistakes, about two minutes (docs/design/epochs.md)
 	@PYTHONPATH=simulator $(PYTHON) -m dwcp_model
 
-bench: setup-dev ## compare DWCP with etcd and CometBFT, about 20 minutes; writes docs/reference/performance.md
+bench: setup-dev ## measure all marks of speed, about half an hour; writes benchmarks/results and the pages
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write
+	@$(BIN)/python benchmarks/targets.py --write
+	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent

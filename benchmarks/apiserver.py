@@ -1,6 +1,6 @@
 """The latency of a kube-apiserver on etcd and on DWCP.
 
-    PYTHONPATH=tests python benchmarks/apiserver.py --write docs/how-to
+    PYTHONPATH=tests python benchmarks/apiserver.py --write
 
 Clients create and then delete ConfigMaps, and several watches must see each event once.
 """
@@ -71,13 +71,13 @@ def main() -> None:
     """Measure once."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--objects", type=int, default=OBJECTS)
-    parser.add_argument("--write", type=Path, help="Put the result into gateway.md there.")
+    parser.add_argument("--write", action="store_true", help="Put the result into experiments.md.")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         result = asyncio.run(run(Path(directory), options.objects))
     print(result)
-    if options.write is not None:
-        page = options.write / "gateway.md"
+    if options.write:
+        page = Path(__file__).with_name("experiments.md")
         page.write_text(rewritten(page.read_text(), "apiserver", result))
 
 

@@ -1,6 +1,6 @@
 """Which protocol is better at which distance: latency and throughput at round trips up to 150 ms.
 
-    PYTHONPATH=tests python benchmarks/distances.py --write docs/concepts/modes.md
+    PYTHONPATH=tests python benchmarks/distances.py --write benchmarks/experiments.md
 
 Members run on this machine as processes. A proxy in front of each peer port delays traffic by half
 a round trip, and the client runs next to the members. `dwcp bench write` loads them: with one

@@ -1,6 +1,6 @@
 """What a write costs under Raft and under PBFT, on real processes: processor time and latency.
 
-    PYTHONPATH=tests python benchmarks/protocols.py --members 4 7 --rounds 3 --write docs/reference
+    PYTHONPATH=tests python benchmarks/protocols.py --members 4 7 --rounds 3 --write
 
 For each size `dwcp up` starts a cluster on this machine. Both protocols are forced in turn in the
 same cluster, round after round, under the same loads: one client that waits for each answer, then
@@ -141,7 +141,7 @@ def main() -> None:
     parser.add_argument("--clients", type=int, nargs="+", default=[1, 16, 64])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0)
-    parser.add_argument("--write", type=Path, help="Put the table into performance.md there.")
+    parser.add_argument("--write", action="store_true", help="Put the table into experiments.md.")
     options = parser.parse_args()
     all_rounds: list[Round] = []
     for members in options.members:
@@ -159,8 +159,8 @@ def main() -> None:
     )
     text = f"{about}\n\n{table(all_rounds)}\n\n{predictions(all_rounds)}"
     print(f"\n{text}")
-    if options.write is not None:
-        page = options.write / "performance.md"
+    if options.write:
+        page = Path(__file__).with_name("experiments.md")
         page.write_text(rewritten(page.read_text(), "protocols", text))
 
 

@@ -1,6 +1,6 @@
 """Compares each mode's targets with four processes over links with the matching delay.
 
-    PYTHONPATH=tests python benchmarks/targets.py --seconds 15 --write docs/concepts/modes.md
+    PYTHONPATH=tests python benchmarks/targets.py --seconds 15 --write
 
 Four members run on this machine as processes; between sites, a proxy in front of each peer port
 delays the traffic (the kernel may not delay packets here). `dwcp bench write` loads them, with its
@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import contextlib
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -28,8 +27,9 @@ from dwcp_runtime.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from compare.results import Mark, save
+
 from dwcp.wire.records import Parameters, Protocol
-from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Processes, proxied
 
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]
@@ -39,12 +39,8 @@ REQUEST_TIMEOUT_MS = 10_000
 
 @dataclass(frozen=True)
 class Target:
-    """The target for a mode: operations a second, and milliseconds for one.
+    """The target for a mode: operations a second, and milliseconds for one."""
 
-    `most_ms` None: no bound. A rate or a time better than the target's range meets it too.
-    """
-
-    words: str
     least_per_s: float
     most_ms: float
 
@@ -66,16 +62,16 @@ SITES = (
         "one data centre: loopback",
         None,
         "raft",
-        Target("> 10,000 ops/s, < 100 ms", 10_000, 100),
+        Target(10_000, 100),
     ),
     Site(
         "Hybrid",
         "four cities of one country",
         25,
         "raft",
-        Target("1,000-10,000 ops/s", 1_000, 1_000),
+        Target(1_000, 1_000),
     ),
-    Site("Internet", "four continents", 120, "pbft", Target("100-1,000 ops/s, 1-5 s", 100, 5_000)),
+    Site("Internet", "four continents", 120, "pbft", Target(100, 5_000)),
 )
 
 
@@ -87,28 +83,15 @@ class Row:
     one: dict[str, Any]
     many: dict[str, Any]
 
-    @property
-    def met(self) -> bool:
-        """True if the run with many clients meets the targets for latency and throughput."""
-        target = self.site.target
-        fast = self.many["ops_per_second"] >= target.least_per_s
-        return bool(fast and self.many["p99_ms"] <= target.most_ms and not self.many["errors"])
-
-    def line(self) -> str:
-        site = self.site
-        apart = "-" if site.round_trip_ms is None else f"{site.round_trip_ms:g} ms"
-        cells = [
-            site.mode,
-            f"{site.name}, {site.protocol}",
-            apart,
-            f"{self.one['p50_ms']:.1f}, {self.one['p99_ms']:.1f}",
-            f"{self.many['ops_per_second']:,.0f}",
-            f"{self.many['p50_ms']:.0f}, {self.many['p99_ms']:.0f}",
-            str(self.one["errors"] + self.many["errors"]),
-            site.target.words,
-            "yes" if self.met else "no",
+    def marks(self) -> list[Mark]:
+        """The run with many clients, compared with the targets."""
+        site, many = self.site, self.many
+        what = f"{site.mode} ({site.name}), {MANY} clients"
+        return [
+            Mark(f"{what}: writes/s", many["ops_per_second"], "at least", site.target.least_per_s),
+            Mark(f"{what}: p99 ms", many["p99_ms"], "at most", site.target.most_ms),
+            Mark(f"{what}: failed calls", many["errors"], "at most", 0),
         ]
-        return f"| {' | '.join(cells)} |"
 
 
 async def measured(site: Site, seconds: float) -> Row:
@@ -130,7 +113,7 @@ async def measured(site: Site, seconds: float) -> Row:
             one = await asyncio.to_thread(bench, root, 1, seconds)
             many = await asyncio.to_thread(bench, root, MANY, seconds)
             row = Row(site, one, many)
-            print(row.line(), flush=True)
+            print(*(mark.row() for mark in row.marks()), sep="\n", flush=True)
             return row
 
 
@@ -145,32 +128,16 @@ def bench(data: Path, clients: int, seconds: float, warmup_s: float = 3) -> dict
     return summary
 
 
-def page(rows: list[Row], seconds: float, commit: str) -> str:
-    about = (
-        f"Four members and the client on one machine with {os.cpu_count()} cores; writes of 256 "
-        f"bytes for {seconds:g} s, with 1 client and with {MANY}; times are p50, p99 in ms; at "
-        f"commit {commit}."
-    )
-    head = (
-        "| mode | sites, protocol | round trip | 1 client | ops/s | "
-        f"{MANY} clients | errors | our target | met |"
-    )
-    return "\n".join([about, "", head, "|" + "---|" * 9, *(row.line() for row in rows)])
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=15.0)
-    parser.add_argument("--write", type=Path)
+    parser.add_argument("--write", action="store_true", help="keep the results, and update pages")
     options = parser.parse_args()
-    git = ["git", "rev-parse", "--short", "HEAD"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=True).stdout.strip()
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         rows = [runner.run(measured(site, options.seconds)) for site in SITES]
-    text = page(rows, options.seconds, commit)
-    print(text)
-    if options.write is not None:
-        options.write.write_text(rewritten(options.write.read_text(), "targets", text))
+    if options.write:
+        figures = [{"mode": row.site.mode, "one": row.one, "many": row.many} for row in rows]
+        save("modes", [mark for row in rows for mark in row.marks()], figures)
 
 
 if __name__ == "__main__":

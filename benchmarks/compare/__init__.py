@@ -7,5 +7,6 @@ rates.py     the rounds of those loads
 callers.py   client processes, each with one operation at a time
 marks.py     our targets, compared with the measurements
 results.py   the data files in benchmarks/results
+page.py      the figures of the pages, and the plot, generated from the data files
 __main__.py  the parts, and the command line
 """

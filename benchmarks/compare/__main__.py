@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from compare import loads, marks, results
 from compare.large import CASES, Cost, Store
-from compare.marks import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
 
@@ -85,7 +85,8 @@ def run(part: str, cases: Sequence[str], options: argparse.Namespace) -> None:
         ]
         if cases:
             figures = large_work(systems, cases, options)
-            reached, about = list(marks.of_large_work(figures)), {}
+            reached = list(marks.of_large_work(figures))
+            about = {"cases": {name: CASES[name].words for name in cases}}
         else:
             figures = asyncio.run(rates(systems, part, options))
             reached, about = list(marks.of_loads(figures, part)), {"keys": loads.KEYS}

@@ -314,7 +314,7 @@ CASES: Final = {
         partial(_list, keys=20_000, value_bytes=KIB, keys_only=True),
         3,
     ),
-    "progress": Case("lists", "a watch's progress request, median", _progress, 10, "seconds"),
+    "progress": Case("lists", "a watch's progress request", _progress, 10, "seconds"),
     "delete": Case("deletes", "delete 200,000 keys in one call", _delete, 4),
     "revoke": Case("deletes", "revoke a lease with 50,000 keys", _revoke, 4),
 }

@@ -4,18 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from statistics import median
-from typing import Final
 
 from compare.large import CASES, Cost
 from compare.loads import WATCHERS, Figure
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, REPLICAS
 from compare.results import Mark
 
-REPLICAS: Final = 4
-GATEWAY: Final = "DWCP gateway"
-DATACENTER: Final = "DWCP Datacenter"
-INTERNET: Final = "DWCP Internet"
-ETCD: Final = "etcd"
-COMET: Final = "CometBFT"
 Load = tuple[str, str, int]
 """A system, a load, and a number of clients."""
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from compare import loads
 from compare.loads import Figure, Ran, measured
-from compare.marks import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.systems import System
 
 CLIENTS: Final = (1, 64, 256, 1000)

@@ -1,4 +1,7 @@
-"""The data files in benchmarks/results, one for each part of `make bench`."""
+"""The data files in benchmarks/results, one for each part of `make bench`.
+
+`python -m compare.results` generates the pages from them.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,8 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, Literal
+
+from compare import page
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "benchmarks" / "results"
@@ -25,23 +30,13 @@ class Mark:
     bound: Literal["at most", "at least"]
     target: float
 
-    @property
-    def is_reached(self) -> bool:
-        if self.measured is None:
-            return False
-        if self.bound == "at most":
-            return self.measured <= self.target
-        return self.measured >= self.target
-
     def row(self) -> str:
         """A row of a Markdown table."""
-        measured = "failed" if self.measured is None else f"{round(self.measured, 2):,g}"
-        reached = "yes" if self.is_reached else "no"
-        return f"| {self.what} | {measured} | {self.bound} {self.target:,g} | {reached} |"
+        return page.mark_row(asdict(self))
 
 
 def save(part: str, marks: Sequence[Mark], figures: Sequence[Any] = (), **about: Any) -> None:
-    """Write a part's data file. `figures` and `about` are JSON values that describe the run."""
+    """Write a part's data file, and update the pages. `figures` and `about` are JSON values."""
     git = ["git", "rev-parse", "--short", "HEAD"]
     commit = subprocess.run(git, capture_output=True, text=True, check=True, cwd=ROOT).stdout
     document = {
@@ -55,8 +50,19 @@ def save(part: str, marks: Sequence[Mark], figures: Sequence[Any] = (), **about:
     }
     FOLDER.mkdir(exist_ok=True)
     (FOLDER / f"{part}.json").write_text(json.dumps(document, indent=1) + "\n")
+    write_pages()
 
 
-def load(folder: Path = FOLDER) -> dict[str, dict[str, Any]]:
+def load() -> dict[str, dict[str, Any]]:
     """All data files, by part."""
-    return {path.stem: json.loads(path.read_text()) for path in sorted(folder.glob("*.json"))}
+    return {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
+
+
+def write_pages() -> None:
+    """Put the figures of all data files into the pages."""
+    for path, text in page.generated(ROOT, load()).items():
+        path.write_text(text)
+
+
+if __name__ == "__main__":
+    write_pages()

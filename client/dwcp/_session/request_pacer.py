@@ -14,7 +14,7 @@ usual no longer blocks the next one.
 Very many callers are split over a few requests. The client then prepares one request while the
 replicas work on another, instead of both waiting for each other.
 
-Sans-IO, like session.py. `docs/reference/performance.md` shows what this gains.
+Sans-IO, like session.py. `benchmarks/experiments.md` shows what this gains.
 """
 
 from __future__ import annotations
