@@ -238,7 +238,7 @@ class LmdbRecords:
         check_record(key, value)
         self._hold(key, value)
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See store.records.Records."""
         check_records(changes)
         self._held.update(changes)

@@ -30,10 +30,11 @@ class Overlay:
             self._fresh.add(key)
         self.values[key] = value
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Set several values."""
         if self._order is not None:
-            self._fresh.update([key for key in changes if self.values.get(key) is None])
+            get = self.values.get
+            self._fresh.update([key for key, new in changes.items() if None in (new, get(key))])
         self.values.update(changes)
 
     def drop(self, keys: Iterable[bytes]) -> None:

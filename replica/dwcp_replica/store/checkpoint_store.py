@@ -18,6 +18,8 @@ from dwcp_replica.store.store import Store
 VIEWS_MAX: Final = 4
 REPLACED_PER_LOG_BYTE: Final = 4
 """Ordinary writes add less history than this for each byte of log."""
+PENDING_KEYS_STEP: Final = 16_384
+"""A large delete makes a checkpoint due after this many keys, so that none has much to save."""
 
 
 class CheckpointStore:
@@ -56,7 +58,7 @@ class CheckpointStore:
         """
         parameters = self._store.record.parameters
         self._log_bytes += body_bytes
-        stored_bytes, defragments, replaced_bytes = self._measure()
+        stored_bytes, defragments, replaced_bytes, pending_steps = self._measure()
         changed_bytes = max(
             self._log_bytes,
             self._before[0] - stored_bytes,
@@ -66,14 +68,16 @@ class CheckpointStore:
             self._store.applied_index % parameters.checkpoint_interval == 0
             or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
             or defragments != self._before[1]
+            or pending_steps != self._before[3]
             # Only a restored store begins with a compacted history.
             or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
         return self.checkpoint() if is_due else None
 
-    def _measure(self) -> tuple[int, int, int]:
+    def _measure(self) -> tuple[int, int, int, int]:
         quota = self._store.key_store.quota
-        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes
+        pending_steps = self._store.key_store.keys.records.pending_count // PENDING_KEYS_STEP
+        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes, pending_steps
 
     def checkpoint(self) -> bytes:
         """Make a checkpoint of the store's current state. Returns the digest."""

@@ -4,6 +4,7 @@
     11  key                          Live: the newest version of a key that exists
     12  key                          Tip: where a deleted key's history begins
     13  revision, place in it        Event: one change of a key, and its value before
+    13  fe, revision, block in it    up to 32 small events of a large delete
     13  ff, number of the block      up to 32 small events, see kv/event_log.py
     14  lease id                     Lease
     15  00, number of a renewal      the id of the lease, while this is its latest renewal
@@ -15,6 +16,7 @@
     18  (nothing)                    settings for documents
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
+    1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
     1d  (nothing)                    Disks: the members' reports, see kv/disks.py
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
@@ -56,12 +58,13 @@ ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
+PENDING: Final = b"\x1b"
 DISKS: Final = b"\x1d"
 ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
-_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS)
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING)
 RECORD_OVERHEAD_BYTES: Final = 80
 """What the database and the digest's trie add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160
@@ -191,6 +194,10 @@ def unsigned(data: bytes) -> int:
 
 event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
 """The record key of an event, from its revision and its position in it."""
+delete_block_key: Final[Callable[[int, int], bytes]] = partial(
+    struct.Struct(">2sQL").pack, EVENT + b"\xfe"
+)
+"""The record key of a block of a large delete's events, from its revision and its number in it."""
 block_key: Final[Callable[[int], bytes]] = partial(struct.Struct(">2sQ").pack, EVENT + b"\xff")
 """The record key of a block of events, from its number. It sorts after all event keys."""
 

@@ -61,8 +61,8 @@ class Records(Reading, Protocol):
         """Set a key. A key can have `KEY_BYTES_MAX` bytes, and a value 8 MiB."""
         ...
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
-        """Set several keys. `changes` must not be empty."""
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Change several keys. None removes an existing one. `changes` must not be empty."""
         ...
 
     def remove(self, key: bytes) -> None:
@@ -156,10 +156,10 @@ def check_record(key: bytes, value: bytes) -> None:
     )
 
 
-def check_records(changes: Mapping[bytes, bytes]) -> None:
+def check_records(changes: Mapping[bytes, bytes | None]) -> None:
     """Like `check_record`, for several records."""
     assert b"" not in changes, "a key has at least one byte"
-    check_record(max(changes, key=len), max(changes.values(), key=len))
+    check_record(max(changes, key=len), max(filter(None, changes.values()), key=len, default=b""))
 
 
 class MemoryNodes:
@@ -242,10 +242,14 @@ class MemoryRecords:
         self._map[key] = value
         self._changed[key] = value
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See Records."""
         check_records(changes)
-        self._map.update(changes)
+        for key, value in changes.items():
+            if value is None:
+                del self._map[key]
+            else:
+                self._map[key] = value
         self._changed.update(changes)
 
     def remove(self, key: bytes) -> None:
@@ -331,7 +335,7 @@ class Section:
         """See Records. The prefix uses up some of the maximum length of a key."""
         self._records.set(self._prefix + key, value)
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See Records."""
         self._records.update({self._prefix + key: value for key, value in changes.items()})
 

@@ -202,7 +202,7 @@ class Store:
 
     @property
     def has_garbage(self) -> bool:
-        """True if entries are needed to complete a compaction, even without client requests."""
+        """True if a compaction or a large delete needs more entries, even without requests."""
         is_paused = self.storage.target is not None or self.failed.is_paused("keys", self.stamp_ms)
         return not is_paused and self._has_garbage
 
@@ -395,7 +395,7 @@ class Store:
         self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
-        self._has_garbage = self._keys.keys.has_garbage
+        self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_pending
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
         self.failed: FailedSteps = FailedSteps(self.storage)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import starmap
 
 from dwcp_replica.store.layout import HISTORY, record_bytes
 from dwcp_replica.store.records import Records
@@ -42,7 +43,7 @@ class UndoRecords:
         self._will_change(key, value)
         self.records.set(key, value)
 
-    def update(self, changes: Mapping[bytes, bytes]) -> None:
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See Records."""
         for key, value in changes.items():
             self._will_change(key, value)
@@ -52,6 +53,20 @@ class UndoRecords:
         """See Records."""
         self._will_change(key, None)
         self.records.remove(key)
+
+    def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:
+        """Remove the `data` records, which have these values, and add new `history` records.
+
+        This is faster than `update`, which has to read the old values.
+        """
+        if self._marks:
+            self._before += data.items()
+            self._before += dict.fromkeys(history).items()
+        added_bytes = sum(starmap(record_bytes, history.items()))
+        self.size_bytes += added_bytes - sum(starmap(record_bytes, data.items()))
+        self.history_bytes += added_bytes
+        self.replaced_bytes += added_bytes
+        self.records.update({**dict.fromkeys(data), **history})
 
     def _will_change(self, key: bytes, value: bytes | None) -> None:
         old = self.get(key)

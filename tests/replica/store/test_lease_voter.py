@@ -23,7 +23,6 @@ from dwcp.wire.operations import (
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store import Store
-from dwcp_replica.store.kv.leases import KEYS_PER_VOTE
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
@@ -76,11 +75,14 @@ def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client()
     assert (alone.keys.keys.head.leases, len(alone.votes)) == (0, 4)
 
 
-def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated() -> None:
+def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dwcp_replica.store.kv.leases.VOTE_BUDGET", 1600)
     alone = Alone()
     for id_ in (1, 2):
         alone.keys.execute(LeaseGrantRequest(2, id_), 1000)
-    for number in range(KEYS_PER_VOTE):
+    for number in range(100):
         alone.keys.execute(PutRequest(b"%d" % number, lease=1), 1000)
     alone.wait(2000 + 2 * POLL_MS)
     assert alone.keys.keys.head.leases == 1

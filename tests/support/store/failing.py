@@ -99,7 +99,7 @@ def fail_to_put(bug: pytest.MonkeyPatch, key: bytes = b"bad") -> None:
 
         def broken(self: Mvcc, *arguments: Any) -> Any:
             result = proper(self, *arguments)
-            if self._records.get(b"\x11" + key) is not None:
+            if self.records.get(b"\x11" + key) is not None:
                 raise ValueError("planted")
             return result
 

@@ -1,4 +1,4 @@
-"""Empty entries, which complete a compaction when no client sends requests.
+"""Empty entries, which complete a compaction or a large delete when no client sends requests.
 
 Each entry deletes a limited number of compacted events, and the state machine reports whether some
 are left (`Applied.has_garbage`). If no other entry is in progress, the primary then proposes an

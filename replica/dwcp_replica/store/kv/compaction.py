@@ -12,6 +12,8 @@ its next one.
 oldest events as it has added. Compaction thus keeps up with any rate of writes, and deletes little
 more than it must. If the history is too large for another reason, such as a smaller quota, each
 entry deletes one slice.
+
+Each entry also finishes a slice of a large delete (pending_deletes.py).
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from dwcp_replica.store.kv.quota import Quota
 EVENTS_PER_SLICE: Final = 512
 SLICES_PER_REQUEST: Final = 192
 """Enough to free `quota.REQUEST_BYTES`, even if the history consists of the smallest events."""
+URGENT_SLICES_MAX: Final = 32
+"""A nearly full store finishes this many slices of a delete at once, to make room for puts."""
 AHEAD_BYTES_MAX: Final = 32 * 1024
 """A request frees a little more than it must, so that most small ones need not compact."""
 STEPS: Final = 16
@@ -42,8 +46,9 @@ class Compactor:
 
     @property
     def has_work(self) -> bool:
-        """True if there is history to delete, whether or not clients send requests."""
-        return self._keys.has_garbage or self._excess_bytes > 0
+        """True if there is something to delete, whether or not clients send requests."""
+        keys = self._keys
+        return keys.has_garbage or keys.records.has_pending or self._excess_bytes > 0
 
     def is_due(self, now_ms: int) -> bool:
         """True if `advance` would change something."""
@@ -51,8 +56,12 @@ class Compactor:
         return is_scheduled or self._needs_mark(now_ms) or self.has_work
 
     def advance(self, now_ms: int) -> None:
-        """Begin an entry: follow the schedule, and delete one slice of events."""
+        """Begin an entry: follow the schedule, and delete one slice of keys and one of events."""
         keys, head = self._keys, self._keys.head
+        for _ in range(URGENT_SLICES_MAX):
+            keys.records.finish_slice()
+            if not (keys.records.has_pending and self._quota.is_nearly_full):
+                break
         if (revision := self._scheduled(now_ms)) > head.compacted:
             head.compact(revision)
         if self._needs_mark(now_ms):

@@ -8,7 +8,8 @@ consecutive revisions. This record is a *block*:
 
 Event i lies between the offsets i and i + 1. The two are equal if the event is not in the block.
 
-An event has its own record if it is large, or is not the first of its revision.
+An event has its own record if it is large, or is not the first of its revision. Large deletes
+are the exception (pending_deletes.py): their events share blocks by their place in the revision.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from heapq import merge
 from itertools import pairwise
 from typing import Final
 
-from dwcp_replica.store.layout import block_key, event_key, event_place
-from dwcp_replica.store.undo import UndoRecords
+from dwcp_replica.store.layout import block_key, delete_block_key, event_key, event_place
+from dwcp_replica.store.records import Records
 
 BLOCK_REVISIONS: Final = 32
 BLOCK_EVENT_BYTES_MAX: Final = 1024
@@ -36,13 +37,13 @@ _EMPTY: Final = _OFFSETS.pack(*[_OFFSETS.size] * (BLOCK_REVISIONS + 1))
 class EventLog:
     """The events in `records`."""
 
-    def __init__(self, records: UndoRecords) -> None:
+    def __init__(self, records: Records) -> None:
         self._records = records
 
     def get(self, revision: int, sub: int) -> bytes | None:
         """Return the event at a position, or None."""
-        number, index = divmod(revision, BLOCK_REVISIONS)
-        if sub == 0 and (event := _event_in(self._block(number), index)):
+        key, index = _slot(revision, sub)
+        if event := _event_in(self._records.get(key) or _EMPTY, index):
             return event
         return self._records.get(event_key(revision, sub))
 
@@ -51,7 +52,8 @@ class EventLog:
         revision, sub = start
         records = self._records.scan(event_key(revision, sub), event_key(end, 0))
         separate = ((event_place(key), event) for key, event in records)
-        return merge(self._in_blocks(revision if sub == 0 else revision + 1, end), separate)
+        firsts = self._in_blocks(revision if sub == 0 else revision + 1, end)
+        return merge(firsts, self._in_delete_blocks(start, end), separate)
 
     def append(self, revision: int, sub: int, event: bytes) -> None:
         """Add an event after all others."""
@@ -78,19 +80,26 @@ class EventLog:
             number, index = number + 1, 0
         return records
 
+    def insert(self, events: Mapping[Position, bytes]) -> None:
+        """Add events of a large delete, in any order."""
+        self._edit(events, are_new=True)
+
     def replace(self, changes: Mapping[Position, bytes]) -> None:
         """Replace existing events by smaller ones. Empty bytes delete an event."""
-        blocks: dict[int, list[bytes]] = {}
-        for (revision, sub), event in changes.items():
-            number, index = divmod(revision, BLOCK_REVISIONS)
-            if number not in blocks:
-                blocks[number] = _events_in(self._block(number))
-            if sub == 0 and blocks[number][index]:
-                blocks[number][index] = event
+        self._edit(changes, are_new=False)
+
+    def _edit(self, changes: Mapping[Position, bytes], *, are_new: bool) -> None:
+        blocks: dict[bytes, list[bytes]] = {}
+        for position, event in changes.items():
+            key, index = _slot(*position)
+            if key not in blocks:
+                blocks[key] = _events_in(self._records.get(key) or _EMPTY)
+            if len(event) <= BLOCK_EVENT_BYTES_MAX if are_new else blocks[key][index]:
+                blocks[key][index] = event
             else:
-                self._store(event_key(revision, sub), event)
-        for number, events in blocks.items():
-            self._store(block_key(number), _extended(_EMPTY, 0, events) if any(events) else b"")
+                self._store(event_key(*position), event)
+        for key, events in blocks.items():
+            self._store(key, _extended(_EMPTY, 0, events) if any(events) else b"")
 
     def _in_blocks(self, start: int, end: int) -> Iterator[tuple[Position, bytes]]:
         """The events in blocks, for the revisions in [start, end)."""
@@ -101,6 +110,14 @@ class EventLog:
                 if event := _event_in(block, revision - first):
                     yield (revision, 0), event
 
+    def _in_delete_blocks(self, start: Position, end: int) -> Iterator[tuple[Position, bytes]]:
+        low = delete_block_key(start[0], start[1] // BLOCK_REVISIONS)
+        for key, block in self._records.scan(low, delete_block_key(end, 0)):
+            revision, number = event_place(key[1:])
+            for sub, event in enumerate(_events_in(block), number * BLOCK_REVISIONS):
+                if event and (revision, sub) >= start:
+                    yield (revision, sub), event
+
     def _block(self, number: int) -> bytes:
         return self._records.get(block_key(number)) or _EMPTY
 
@@ -109,6 +126,12 @@ class EventLog:
             self._records.set(key, value)
         else:
             self._records.remove(key)
+
+
+def _slot(revision: int, sub: int) -> tuple[bytes, int]:
+    """The record key of the block that can hold an event, and the event's index in it."""
+    number, index = divmod(sub or revision, BLOCK_REVISIONS)
+    return delete_block_key(revision, number) if sub else block_key(number), index
 
 
 def _event_in(block: bytes, index: int) -> bytes:

@@ -27,7 +27,7 @@ from dwcp_replica.store.layout import (
     encode,
 )
 from dwcp_replica.store.meter import WRITE_UNITS, WRITTEN_BYTES_PER_UNIT, WRITTEN_KEY_BYTES_PER_UNIT
-from dwcp_replica.store.undo import UndoRecords
+from dwcp_replica.store.records import Records
 
 PUT_BYTES_MAX: Final = 1024
 """A put adds at most this much to the size, besides its value and four copies of its key."""
@@ -39,7 +39,7 @@ _decode_event = decoder(Event)
 
 def put_run(
     head: KeyHead,
-    records: UndoRecords,
+    records: Records,
     event_log: EventLog,
     index: KeyIndex,
     operations: Iterable[Operation],

@@ -40,6 +40,15 @@ class KeyIndex:
         if self._keys is not None:
             self._keys.remove(key)
 
+    def removed_all(self, keys: list[bytes]) -> None:
+        """Record that many keys were deleted."""
+        if self._keys is not None and len(keys) > len(self._keys) // 16:
+            gone = set(keys)
+            self._keys = SortedList([key for key in self._keys if key not in gone])
+        else:
+            for key in keys:
+                self.removed(key)
+
     def restored(self, records: Mapping[bytes, bytes | None]) -> None:
         """Update the index after records were undone, whether or not it had their changes."""
         if self._keys is not None:

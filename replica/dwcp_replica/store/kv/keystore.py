@@ -1,8 +1,8 @@
 """The key-value store as one state machine: keys, transactions, leases, alarms and permissions.
 
-It works like etcd, and keeps its state in any `Records`. Compaction is spread over many log
-entries: each deletes a limited number of old events, so no single entry takes long. Which events
-are already deleted is part of the replicated state.
+It works like etcd, and keeps its state in any `Records`. Compactions and large deletes are spread
+over many log entries, so no single entry takes long. Their progress is part of the replicated
+state.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class KeyStore:
         self._records = UndoRecords(records, head.size_bytes, head.history_bytes)
         self.keys = Mvcc(self._records, head)
         self.set_parameters(Parameters())
-        self.leases = Leases(self.keys, self._records, limits.leases)
+        self.leases = Leases(self.keys, limits.leases)
         self._transactions = Transactions(self.keys)
         self.meter = self.keys.meter
         self.access = AccessTable(self._records, self.leases, self.meter)

@@ -61,14 +61,13 @@ from dwcp_replica.store.layout import (
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
 from dwcp_replica.store.refusals import STALE_VOTE
-from dwcp_replica.store.undo import UndoRecords
 
 TTL_MIN: Final = 2
 """In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
 TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
-KEYS_PER_VOTE: Final = 4096
-"""After a vote has deleted this many keys, the rest of it is ignored. The member repeats that."""
+VOTE_BUDGET: Final = 65_536
+"""After this much work to delete keys, the rest of a vote is ignored. The member repeats that."""
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
 """With these, leases still end after any number of outages."""
@@ -92,9 +91,9 @@ def vote_of(member: bytes, lease: Lease, voters: Voters) -> bool | None:
 class Leases:
     """All leases. The caller ends the revision that a revocation creates."""
 
-    def __init__(self, keys: Mvcc, records: UndoRecords, leases_max: int) -> None:
+    def __init__(self, keys: Mvcc, leases_max: int) -> None:
         self._keys = keys
-        self._records = records
+        self._records = keys.records
         self._leases_max = leases_max
         self.stamp_ms = 0
         """The agreed time. It only serves to estimate the remaining time."""
@@ -192,10 +191,11 @@ class Leases:
         if before is None or before.first != vote.first:
             before = Voter(0, vote.first, max(0, self.stamp_ms - vote.running_ms))
         voter = voters[member] = structs.replace(before, sequence=vote.sequence)
-        deleted = 0
+        meter = self._keys.meter
+        used_max = meter.used + VOTE_BUDGET
         for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
             for renewal in renewals[: credit[expired]]:
-                if deleted >= KEYS_PER_VOTE:
+                if meter.used >= used_max:
                     break
                 credit[expired] -= 1
                 if (renewed := self.renewed_by(renewal)) is None:
@@ -205,7 +205,7 @@ class Leases:
                 votes[member] = (vote.sequence, expired)
                 voted = structs.replace(lease, votes=votes)
                 if self.has_enough_votes(voted, voters):
-                    deleted += self._end(id_, lease)
+                    self._end(id_, lease)
                 elif vote_of(member, lease, voters) != expired:
                     self._records.set(LEASE + signed(id_), encode(voted))
         left = (credit[False], credit[True])
@@ -284,9 +284,9 @@ class Leases:
 
     def _end(self, id_: int, lease: Lease) -> int:
         """Delete a lease and its keys in one revision. Returns the number of keys."""
-        keys = self.attached(id_)
-        for key in keys:
-            self._keys.delete(key)
+        prefix = ATTACHED + signed(id_)
+        keys = self._keys.list_keys(prefix, after(prefix), len(prefix))
+        self._keys.delete(keys)
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._records.remove(RENEWAL + number(lease.renewal))

@@ -12,6 +12,7 @@ layout.py describes the records.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from msgspec import structs
@@ -37,6 +38,7 @@ from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps, put_run
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
+from dwcp_replica.store.kv.pending_deletes import KEY_BYTE_WEIGHT, KeyRecords
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.recent_writes import RecentWrites
 from dwcp_replica.store.layout import (
@@ -56,7 +58,6 @@ from dwcp_replica.store.layout import (
     key_value,
     signed,
     stored_bytes,
-    version_bytes,
 )
 from dwcp_replica.store.meter import (
     SCANNED_KEY_BYTES_PER_UNIT,
@@ -69,6 +70,9 @@ from dwcp_replica.store.undo import UndoRecords
 
 SLICE_BYTES_MAX: Final = 8 * 1024**2
 """`collect` stops after this many bytes of events."""
+AT_ONCE_KEYS_MAX: Final = 256
+AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
+"""A revision leaves the deleted keys beyond these limits to later entries (pending_deletes.py)."""
 
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
@@ -97,11 +101,11 @@ class Mvcc:
     def __init__(self, records: UndoRecords, head: KeyHead) -> None:
         self.head = head
         self.meter = Meter()
-        self._records = records
-        self._sub = 0
-        self._event_log = EventLog(records)
-        self._index = KeyIndex(records)
-        self.ranges = Ranges(self, records, self._index)
+        self.records = KeyRecords(records, self.meter)
+        self._sub = self._deleted_bytes = 0
+        self._event_log = EventLog(self.records)
+        self._index = KeyIndex(self.records)
+        self.ranges = Ranges(self, self.records, self._index)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
 
@@ -124,7 +128,7 @@ class Mvcc:
 
     def put(self, request: PutRequest, answer_bytes_max: int) -> PutResponse | Failure:
         """Write one key."""
-        data = self._records.get(LIVE + request.key)
+        data = self.records.get(LIVE + request.key)
         live = None if data is None else _decode_live(data)
         previous = None if live is None else live.now
         prev_kv = key_value(request.key, previous) if request.prev_kv and previous else None
@@ -157,7 +161,7 @@ class Mvcc:
         if self.head.refuses_writes or self.head.raised:
             return 0
         keys, cost = put_run(
-            self.head, self._records, self._event_log, self._index, operations, free_bytes, budget
+            self.head, self.records, self._event_log, self._index, operations, free_bytes, budget
         )
         self.meter.charge(cost)
         if self._written is not None:
@@ -176,21 +180,22 @@ class Mvcc:
     ) -> DeleteRangeResponse | Failure:
         """Delete keys, all in one revision. Their number is not limited by the budget."""
         self.meter.charge(SEEK_UNITS)
-        deleted: list[tuple[bytes, Live]] = []
+        low, high = bounds(LIVE, request.key, request.range_end)
+        prev_kvs: list[KeyValue] = []
         size_bytes = 0
         with self.meter.exempt():
-            for key, data in self.scan(*bounds(LIVE, request.key, request.range_end)):
-                live = _decode_live(data)
-                deleted.append((key[1:], live))
-                size_bytes += version_bytes(key[1:], live.now.value)
-                if request.prev_kv and size_bytes > answer_bytes_max:
-                    return failures.ANSWER_TOO_LARGE
-            for key, live in deleted:
-                self._delete(key, live)
-        prev_kvs = (
-            tuple(key_value(key, live.now) for key, live in deleted) if request.prev_kv else ()
-        )
-        return DeleteRangeResponse(deleted=len(deleted), prev_kvs=prev_kvs)
+            if request.prev_kv or not request.range_end:
+                for kv in self.current(request.key, request.range_end):
+                    prev_kvs.append(kv)
+                    size_bytes += stored_bytes(kv)
+                    if request.prev_kv and size_bytes > answer_bytes_max:
+                        return failures.ANSWER_TOO_LARGE
+                keys = [kv.key for kv in prev_kvs]
+            else:
+                keys = self.list_keys(low, high, len(LIVE))
+            self.delete(keys)
+        self.records.note_gap(low, high)
+        return DeleteRangeResponse(len(keys), tuple(prev_kvs) if request.prev_kv else ())
 
     def compact(self, request: CompactionRequest) -> CompactionResponse | Failure:
         """Forbid reads below a revision. `collect` deletes the old versions later."""
@@ -225,7 +230,7 @@ class Mvcc:
 
     def live(self, key: bytes) -> Live | None:
         """Return the current version of a key, or None."""
-        data = None if len(key) > MAX_KEY_BYTES else self._records.get(LIVE + key)
+        data = None if len(key) > MAX_KEY_BYTES else self.records.get(LIVE + key)
         self.meter.charge(1, len(key) + len(data or b""))
         return None if data is None else _decode_live(data)
 
@@ -261,7 +266,7 @@ class Mvcc:
         """Check whether a put is possible in this state. The quota is checked elsewhere."""
         if (request.ignore_value or request.ignore_lease) and self.live(request.key) is None:
             return failures.KEY_NOT_FOUND
-        if request.lease and self._records.get(LEASE + signed(request.lease)) is None:
+        if request.lease and self.records.get(LEASE + signed(request.lease)) is None:
             return failures.LEASE_NOT_FOUND
         return None
 
@@ -273,22 +278,39 @@ class Mvcc:
             return failures.COMPACTED
         return None
 
-    def delete(self, key: bytes) -> None:
-        """Delete an existing key, as part of the current revision."""
-        live = self.live(key)
-        assert live is not None, "an attached key exists"
-        self._delete(key, live)
+    def list_keys(self, low: bytes, high: bytes, prefix_bytes: int) -> list[bytes]:
+        """The record keys in [low, high), without their first `prefix_bytes`."""
+        self.seek()
+        keys: list[bytes] = []
+        stored = self.records.keys(low, high)
+        while part := [key[prefix_bytes:] for key in islice(stored, 32)]:
+            self.meter.charge(len(part) + sum(map(len, part)) // SCANNED_KEY_BYTES_PER_UNIT)
+            keys += part
+        return keys
+
+    def delete(self, keys: list[bytes]) -> None:
+        """Delete existing keys, as part of the current revision."""
+        for done, key in enumerate(keys):
+            if self._sub >= AT_ONCE_KEYS_MAX or self._deleted_bytes >= AT_ONCE_BYTES_MAX:
+                self._delete_later(keys[done:])
+                return
+            data = self.records.get(LIVE + key)
+            assert data is not None, "a key that is deleted exists"
+            live = _decode_live(data)
+            self.meter.charge(WRITE_UNITS, written_bytes=len(live.now.value))
+            self._write(key, live, None)
+            self._deleted_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
 
     def end_revision(self) -> None:
         """Complete the current revision. If nothing was written, there is no new one."""
         if self._sub:
             self.head.end_revision()
-        self._sub = 0
+        self._sub = self._deleted_bytes = 0
 
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
         """Go back to an earlier head. `restored` are the records that the caller has undone."""
-        self.head, self._sub = head, 0
-        self._index.restored(restored)
+        self.head, self._sub, self._deleted_bytes = head, 0, 0
+        self._index.restored(self.records.undone(restored))
 
     def collect(self, events_max: int) -> int:
         """Delete at most `events_max` compacted events. Returns the number of events examined.
@@ -306,6 +328,7 @@ class Mvcc:
         if not is_all:
             revision, sub = events[-1][0]
             self.head.collect_to((revision, sub + 1))
+        self.records.finish_events(position for position, _ in events)
         changes: dict[Position, bytes] = {}
         for position, data in events:
             event = _decode_event(data)
@@ -323,7 +346,7 @@ class Mvcc:
         if event.deleted:
             tip = self._dead(event.key)
             if tip is not None and tip.place[:2] == position:
-                self._records.remove(DEAD + event.key)
+                self.records.remove(DEAD + event.key)
 
     def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
         """The next revision to compact, to delete about this many bytes but at most `events_max`.
@@ -358,9 +381,15 @@ class Mvcc:
 
     # --- helpers ------------------------------------------------------------------------------
 
-    def _delete(self, key: bytes, live: Live) -> None:
-        self.meter.charge(WRITE_UNITS, written_bytes=len(live.now.value))
-        self._write(key, live, None)
+    def _delete_later(self, keys: list[bytes]) -> None:
+        revision = self.head.revision + 1
+        self.records.delete_later(keys, (revision, self._sub))
+        self._index.removed_all([LIVE + key for key in keys])
+        self.head.add_change(encode(keys))
+        self._sub += len(keys)
+        if self._written is not None:
+            self._written.update(keys)
+        self.recent.add_together(revision, keys)
 
     def _write(self, key: bytes, live: Live | None, now: Version | None) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
@@ -380,7 +409,7 @@ class Mvcc:
             jump=new_tip.jump,
             history=b"" if self._sub else self.head.history,
         )
-        records = self._records
+        records = self.records
         self._event_log.append(revision, self._sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
@@ -404,12 +433,12 @@ class Mvcc:
     def _attach(self, key: bytes, old: int, new: int) -> None:
         if old != new:
             if old:
-                self._records.remove(ATTACHED + signed(old) + key)
+                self.records.remove(ATTACHED + signed(old) + key)
             if new:
-                self._records.set(ATTACHED + signed(new) + key, b"")
+                self.records.set(ATTACHED + signed(new) + key, b"")
 
     def _dead(self, key: bytes) -> Tip | None:
-        data = None if len(key) > MAX_KEY_BYTES else self._records.get(DEAD + key)
+        data = None if len(key) > MAX_KEY_BYTES else self.records.get(DEAD + key)
         return None if data is None else _decode_dead(data)
 
     def _event(self, place: Position | Place) -> Event:
@@ -427,7 +456,7 @@ class Mvcc:
             charge(SEEK_UNITS)
         else:
             self.seek()
-        for record in self._records.scan(low, high, reverse=reverse):
+        for record in self.records.scan(low, high, reverse=reverse):
             charge(1 + len(record[0]) // SCANNED_KEY_BYTES_PER_UNIT, len(record[1]))
             yield record
 

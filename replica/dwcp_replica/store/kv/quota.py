@@ -96,6 +96,11 @@ class Quota:
         """Whether the store's own NOSPACE alarm should be raised."""
         return self.data_bytes > self._data_bytes_max(is_full=self.head.full)
 
+    @property
+    def is_nearly_full(self) -> bool:
+        """True if the data is too large to end the alarm."""
+        return self.data_bytes > self._data_bytes_max(is_full=True)
+
     def update_alarm(self) -> None:
         """Raise or clear the store's own NOSPACE alarm."""
         self.head.set_full(full=self.is_full)

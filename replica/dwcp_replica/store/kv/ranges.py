@@ -27,7 +27,7 @@ from dwcp_replica.store.layout import (
     stored_bytes,
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, SEEK_UNITS
-from dwcp_replica.store.undo import UndoRecords
+from dwcp_replica.store.records import Reading
 
 if TYPE_CHECKING:
     from dwcp_replica.store.kv.mvcc import Mvcc
@@ -123,7 +123,7 @@ def _gather(
 class Ranges:
     """The ranges of `keys`. Reading changes no state."""
 
-    def __init__(self, keys: Mvcc, records: UndoRecords, index: KeyIndex) -> None:
+    def __init__(self, keys: Mvcc, records: Reading, index: KeyIndex) -> None:
         self._keys = keys
         self._records = records
         self._index = index

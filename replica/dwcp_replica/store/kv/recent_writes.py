@@ -23,7 +23,14 @@ class RecentWrites:
 
     def add(self, revision: int, keys: Sequence[bytes]) -> None:
         """Note one key for each revision from this one on."""
-        writes: Iterable[tuple[int, bytes]] = enumerate(keys, revision)
+        self._extend(enumerate(keys, revision), keys)
+
+    def add_together(self, revision: int, keys: Sequence[bytes]) -> None:
+        """Note keys that were all written in this revision."""
+        last = keys[-WRITES_MAX:]
+        self._extend(((revision, key) for key in last), last)
+
+    def _extend(self, writes: Iterable[tuple[int, bytes]], keys: Sequence[bytes]) -> None:
         if keys and max(map(len, keys)) >= SLOT_BYTES:
             writes = (one for one in writes for _ in range(1 + len(one[1]) // SLOT_BYTES))
         self._writes.extend(writes)

@@ -54,10 +54,12 @@ def test_all_operations_give_the_same_answers_as_the_model(
 ) -> None:
     """Random operations and pauses. A restart from the records in between changes nothing.
 
-    Neither do the size limit of answers or the way keys are counted.
+    Neither do the size limit of answers, the way keys are counted, or deleting them in slices.
     """
     with pytest.MonkeyPatch.context() as patches:
         patches.setattr("dwcp_replica.store.kv.ranges.COUNTED_MAX", counted_max)
+        if again:
+            patches.setattr("dwcp_replica.store.kv.mvcc.AT_ONCE_KEYS_MAX", 1)
         _compare_with_the_twin(steps, again, answer_bytes)
 
 

@@ -1,0 +1,225 @@
+"""A large delete takes effect at once, although later entries do its work in slices."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.operations import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    HistoryRequest,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    TxnRequest,
+)
+from dwcp_replica.store import KeyStore, Store, checkpoint_store, failures
+from dwcp_replica.store.kv import mvcc, pending_deletes, ranges
+from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes
+from dwcp_replica.store.records import MemoryRecords
+from support.store.key_store import UNLIMITED, make, run
+from support.store.small_store import MIB, SmallStore
+
+ALL = (b"\0", b"\0")
+KEYS = [b"%02d" % number for number in range(40)]
+LEASES = (1, 2)
+
+
+def random_step(rng: Random, revision: int) -> Any:
+    """An operation, or a run of plain puts."""
+    low, high = sorted(rng.sample(KEYS, 2))
+    some = rng.choice((rng.sample(KEYS, 12), KEYS[rng.randrange(20) :][:20], [low]))
+    lease, value = rng.choice((0, *LEASES)), rng.choice((b"", b"v", bytes(1100)))
+    delete = DeleteRangeRequest(low, rng.choice((high, b"\0", b"")), prev_kv=rng.random() < 0.2)
+    steps = (
+        [PutRequest(key, value) for key in some],
+        TxnRequest(success=tuple(PutRequest(key, value, lease=lease) for key in some)),
+        TxnRequest(success=tuple(PutRequest(key, lease=rng.choice(LEASES)) for key in some)),
+        delete,
+        TxnRequest(success=(delete, RangeRequest(*ALL), RangeRequest(*ALL, revision=revision))),
+        TxnRequest(success=(DeleteRangeRequest(low, b"\0"), PutRequest(high), delete)),
+        LeaseRevokeRequest(rng.choice(LEASES)),
+        CompactionRequest(revision - rng.randrange(8)),
+    )
+    return rng.choice(steps)
+
+
+def take(store: KeyStore, step: Any) -> object:
+    if isinstance(step, list):
+        done = store.put_run(step, 0, b"")
+        return [PutResponse()] * done + [run(store, put) for put in step[done:]]
+    results = [run(store, step)]
+    if isinstance(step, LeaseRevokeRequest):
+        results.append(run(store, LeaseGrantRequest(60, step.id)))
+    return results
+
+
+def seen(store: KeyStore, rng: Random) -> Iterator[object]:
+    """What clients can read."""
+    compacted = max(1, store.keys.head.compacted)
+    for revision in (0, 0, rng.randint(compacted, store.revision), store.revision - 1):
+        low, high = rng.choice((ALL, sorted(rng.sample(KEYS, 2))))
+        order: Any = rng.choice(("NONE", "DESCEND"))
+        limit = rng.choice((0, 1, 5))
+        yield run(store, RangeRequest(low, high, limit=limit, revision=revision, sort_order=order))
+    yield [run(store, LeaseTimeToLiveRequest(lease, keys=True)).keys for lease in LEASES]
+    yield run(store, HistoryRequest(rng.choice(KEYS)))
+    start = (max(compacted, store.revision - rng.randrange(3)), rng.choice((0, 0, 3, 33)))
+    for place, event in store.keys.events(start, store.revision + 1):
+        yield place, event.key, event.deleted, place[0] > compacted and event.previous
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))]
+)
+def test_a_store_that_deletes_at_once_gives_the_same_answers(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also after undone steps, restarts and compactions while keys are pending."""
+    monkeypatch.setattr(pending_deletes, "LIST_KEYS_MAX", 4)
+    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 3)
+    monkeypatch.setattr(pending_deletes, "PASSED_MAX", seed % 3)
+    monkeypatch.setattr(pending_deletes, "CUTS_MAX", 20)
+    monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
+
+    def answers(at_once_max: int) -> list[object]:
+        monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", at_once_max)
+        (store, records), rng = make(), Random(seed)
+        observed = [run(store, LeaseGrantRequest(60, lease)) for lease in LEASES]
+        for _ in range(150):
+            store.mark()
+            for _ in range(rng.randint(1, 2)):
+                observed.append(take(store, random_step(rng, store.revision)))
+                if rng.random() < 0.3:
+                    store.keys.records.finish_slice()
+                    store.keys.collect(rng.choice((5, 100)))
+                observed += seen(store, rng)
+            (store.undo if rng.random() < 0.3 else store.keep)()
+            store.save()
+            if rng.random() < 0.05:
+                store = KeyStore(records)
+            observed += seen(store, rng)
+        run(store, PutRequest(b"last"))
+        run(store, CompactionRequest(store.revision))
+        while store.compactor.has_work:
+            store.advance(0)
+        history = [record for record in records.scan(b"") if record[0].startswith(HISTORY)]
+        assert store.quota.history_bytes == sum(record_bytes(*record) for record in history)
+        assert store.quota.size_bytes == sum(record_bytes(*one) for one in records.scan(b""))
+        kinds = (LIVE, *HISTORY, ATTACHED, PENDING)
+        return [*observed, *(list(records.keys(kind, after(kind))) for kind in kinds)]
+
+    assert answers(1) == answers(UNLIMITED)
+
+
+def filled(count: int, value: bytes = b"", lease: int = 0, **parameters: Any) -> SmallStore:
+    log = SmallStore(**parameters)
+    log.run(LeaseGrantRequest(60, 1))
+    for start in range(0, count, 1000):
+        numbers = range(start, min(start + 1000, count))
+        log.run(*(PutRequest(b"%05d" % number, value, lease=lease) for number in numbers))
+    return log
+
+
+def stored_keys(store: Store) -> int:
+    return len(list(store.storage.keys(LIVE, after(LIVE))))
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        DeleteRangeRequest(*ALL),
+        TxnRequest(success=(DeleteRangeRequest(*ALL),)),
+        LeaseRevokeRequest(1),
+    ],
+    ids=["range", "transaction", "lease"],
+)
+def test_each_entry_finishes_one_slice_and_a_restarted_member_has_the_same_digests(
+    operation: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
+    log = filled(1000, lease=1)
+    revision = log.store.revision
+    assert log.run(operation, RangeRequest(*ALL, count_only=True))[1].count == 0
+    assert stored_keys(log.store) == 1000 - mvcc.AT_ONCE_KEYS_MAX
+    log.apply()
+    assert stored_keys(log.store) == 700 - mvcc.AT_ONCE_KEYS_MAX
+
+    log.store.commit()
+    assert isinstance(log.store.storage, MemoryRecords)
+    stores = (log.store, Store(log.genesis, records=MemoryRecords(log.store.storage.committed)))
+    for log.store in stores:
+        assert log.settle() == 2
+        assert (stored_keys(log.store), log.store.revision) == (0, revision + 1)
+    assert stores[0].digest() == stores[1].digest()
+
+
+@pytest.mark.parametrize(("key", "value"), [(b"", bytes(30_000)), (bytes(400), bytes(26_800))])
+def test_large_keys_and_values_make_the_slices_shorter(
+    key: bytes, value: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mvcc, "AT_ONCE_BYTES_MAX", 1)
+    monkeypatch.setattr(pending_deletes, "SLICE_BYTES_MAX", 90_000)
+    log = SmallStore()
+    log.run(*(PutRequest(b"%d" % number + key, value) for number in range(10)))
+    assert log.run(DeleteRangeRequest(*ALL)) == (DeleteRangeResponse(10),)
+    assert log.settle() == 3
+
+
+def test_checkpoints_are_due_during_a_large_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 100)
+    monkeypatch.setattr(checkpoint_store, "PENDING_KEYS_STEP", 200)
+    log = filled(mvcc.AT_ONCE_KEYS_MAX + 500)
+    checkpoints = checkpoint_store.CheckpointStore(log.store)
+    log.run(DeleteRangeRequest(*ALL))
+    are_due = []
+    while log.store.has_garbage:
+        are_due.append(checkpoints.executed(0) is not None)
+        log.apply()
+    assert are_due == [True, False, True, False, True]
+
+
+def test_a_full_store_takes_the_next_put_after_a_large_delete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 10)
+    log = filled(1000, bytes(1000), quota_bytes=MIB)
+    assert log.run(PutRequest(b"k")) == (failures.NO_SPACE,)
+    log.run(DeleteRangeRequest(*ALL))
+    assert log.run(PutRequest(b"k")) == (PutResponse(),)
+    log.settle()
+    assert log.quota.size_bytes <= MIB
+
+
+@pytest.mark.parametrize("order", ["NONE", "DESCEND"])
+def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their number is not metered. Writes and undone deletes must not make scans start again."""
+    log, passed = filled(2000, lease=1), []
+    log.run(LeaseRevokeRequest(1))
+    store, records = log.store.key_store, log.store.key_store.keys.records._records
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    read = RangeRequest(*ALL, sort_order=order)
+    assert run(store, read).count == 0
+
+    def counted(items: Any) -> Any:
+        return lambda *given, **named: (passed.append(1) or one for one in items(*given, **named))
+
+    monkeypatch.setattr(records, "scan", counted(records.scan))
+    monkeypatch.setattr(records, "keys", counted(records.keys))
+    for count, key in enumerate((b"00500", b"01000", b"01500"), 1):
+        run(store, PutRequest(key))
+        store.mark()
+        run(store, DeleteRangeRequest(*ALL))
+        store.undo()
+        assert run(store, replace(read, limit=9)).count == count
+    assert len(passed) < 500
