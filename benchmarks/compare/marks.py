@@ -23,7 +23,8 @@ def of_large_work(costs: Sequence[Cost]) -> Iterator[Mark]:
         mine = [cost for cost in ours if cost.case == name]
         theirs = [cost for cost in costs if (cost.system, cost.case) == (ETCD, name)]
         unit = "processor time" if case.field == "cpu_s" else "time"
-        measured = _median_ratio(mine, theirs, case.field)
+        has_failed = any(cost.failed for cost in (*mine, *theirs))  # work that fails can be cheap
+        measured = None if has_failed else _median_ratio(mine, theirs, case.field)
         yield Mark(f"{case.words}: {unit} / etcd's", measured, "at most", case.ratio_max)
         slowest_s = max(slowest_s, median(cost.slowest_write_s for cost in mine))
     yield Mark("another client's slowest write in the worst case, s", slowest_s, "at most", 0.25)
