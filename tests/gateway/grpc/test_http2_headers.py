@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dwcp_gateway.grpc import http2
@@ -34,6 +34,9 @@ PIECES = st.one_of(
 
 
 @settings(max_examples=200, deadline=None)
+@example(b"\x7e\x02a")  # a value that ends too early
+@example(b"\x7e\x7f\x01" + bytes(128) + b"\xbe")  # a length of two bytes
+@example(b"\x7f\x05\x81\x1f\xff\x01")
 @given(st.lists(PIECES, max_size=6).map(b"".join))
 def test_any_block_is_decoded_as_the_library_does(block: bytes) -> None:
     outcomes = []
