@@ -25,6 +25,8 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
+from compare.results import Mark, save
+
 from dwcp.client import Client
 from dwcp.wire.operations import Failure, PutRequest
 from dwcp.wire.records import Parameters
@@ -35,7 +37,7 @@ FEW = 10_000
 TOGETHER = 64
 TASKS = 16
 PUTS = 200_000
-"""Enough for about two checkpoints, so that every run includes their cost."""
+"""Enough for several checkpoints, so that every run includes their cost."""
 PAGE = 1000
 MIB = 1024 * 1024
 READY_S = 120.0
@@ -115,8 +117,8 @@ async def restart(processes: Processes, place: Place) -> float:
             await asyncio.sleep(0.05)
 
 
-async def measure(processes: Processes, keys: int) -> list[tuple[str, str]]:
-    """The results, by name."""
+async def measure(processes: Processes, keys: int) -> tuple[list[tuple[str, str]], list[Mark]]:
+    """The results by name, and the marks."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
         parameters = Parameters(checkpoint_interval=100, request_timeout_ms=10_000)
@@ -136,7 +138,8 @@ async def measure(processes: Processes, keys: int) -> list[tuple[str, str]]:
         note(f"puts per second on the way to {keys:,} keys", f"{(keys - FEW) / filled_s:,.0f}")
         many_us = await cost_us(processes, client, [dice.randrange(keys) for _ in range(PUTS)])
         note(COST.format(keys), f"{many_us:.0f}")
-        note("ratio of the two (target 1.3)", f"{many_us / few_us:.2f}")
+        note("ratio of the two", f"{many_us / few_us:.2f}")
+        note("MiB of anonymous memory after the puts, at most", f"{memory(processes)[0]:,.0f}")
         count, range_s = await range_all(client)
         assert count == keys, f"{count} keys were found"
         note(f"s to read all keys, {PAGE:,} in a page", f"{range_s:.1f}")
@@ -145,11 +148,14 @@ async def measure(processes: Processes, keys: int) -> list[tuple[str, str]]:
         await client.compact(status.header.revision, timeout_ms=120_000)
         note("s for a compaction", f"{time.monotonic() - began_s:.2f}")
         anonymous, resident = memory(processes)
-        note("MiB of anonymous memory, at most (target 1,024)", f"{anonymous:,.0f}")
+        note("MiB of anonymous memory after reading all keys, at most", f"{anonymous:,.0f}")
         note("MiB of resident memory, with the state's file, at most", f"{resident:,.0f}")
         ready_s = await restart(processes, processes.places[3])
-        note("s from SIGKILL until the replica is ready again (target 15)", f"{ready_s:.1f}")
-    return seen
+        note("s from SIGKILL until the replica is ready again", f"{ready_s:.1f}")
+    return seen, [
+        Mark(f"a put among {keys:,} keys / among {FEW:,}", many_us / few_us, "at most", 1.5),
+        Mark(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400),
+    ]
 
 
 def page(seen: list[tuple[str, str]], keys: int) -> str:
@@ -173,10 +179,11 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, Processes(Path(directory)) as processes:
         processes.start_all()
-        seen = asyncio.run(measure(processes, options.keys))
+        seen, marks = asyncio.run(measure(processes, options.keys))
     if options.write is not None:
         text = options.write.read_text()
         options.write.write_text(rewritten(text, "million", page(seen, options.keys)))
+        save("million", marks, figures=seen)
 
 
 if __name__ == "__main__":

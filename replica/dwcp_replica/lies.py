@@ -97,15 +97,14 @@ def wrong_state(outbound: list[Outbound]) -> list[Outbound]:
 
 
 def _falsified_state(message: PeerMessage) -> PeerMessage:
-    if not isinstance(message, StateChunk) or not message.nodes:
+    if not isinstance(message, StateChunk):
         return message
-    nodes = tuple(
-        msgspec.structs.replace(node, children=tuple(reversed(node.children)))
-        if node.children
-        else msgspec.structs.replace(node, records=node.records[1:])
-        for node in message.nodes
+    pages = tuple(msgspec.structs.replace(page, ranges=page.ranges[1:]) for page in message.pages)
+    ranges = tuple(
+        msgspec.structs.replace(part, records=(*part.records[1:], (b"lie", b"")))
+        for part in message.ranges
     )
-    return msgspec.structs.replace(message, nodes=nodes)
+    return msgspec.structs.replace(message, root=message.root[::-1], pages=pages, ranges=ranges)
 
 
 STRATEGIES: Final[Mapping[str, HookMaker]] = {

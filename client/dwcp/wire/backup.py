@@ -66,9 +66,14 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
 
 
 class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
-    """Key-value records of the state at the checkpoint, in any order."""
+    """Key-value records of the state at the checkpoint.
+
+    The digest also covers the keys at which the state's ranges begin. These `bounds` ascend, and
+    are above all keys of earlier parts.
+    """
 
     pairs: tuple[tuple[bytes, bytes], ...]
+    bounds: tuple[bytes, ...] = ()
 
 
 class BackupEntries(Struct, frozen=True, array_like=True, tag="backup-entries"):

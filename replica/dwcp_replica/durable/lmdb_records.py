@@ -11,28 +11,28 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NoReturn, Protocol
 
 import lmdb
 import msgspec
 
-from dwcp_replica.consensus.trie import EVENT_KIND
+from dwcp.wire.members.state import StateRange
+from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_table import LmdbTable, Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
-from dwcp_replica.store.digest import Trie
+from dwcp_replica.store.digest import LISTING, RANGE, RangeDigest, load_table
+from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
 
 MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""
 DATA: Final = "data.mdb"
 RECORD_OVERHEAD_BYTES: Final = 128
-DIGEST_EVERY: Final = 2048
-"""After this many changes, some of them are added to the digest before the next checkpoint."""
-DIGEST_AT_ONCE_MAX: Final = 16_384
 WRITTEN_AT_ONCE: Final = 1000
 """The number of records to write before the event loop can do other work."""
 NOW: Final = sys.maxsize
@@ -57,53 +57,64 @@ class CommitGuard(Protocol):
         """A commit is complete."""
         ...
 
+    def note_damage(self) -> None:
+        """The next start must check all records."""
+        ...
+
 
 class _View:
-    """A read transaction. After it is closed, it returns None for everything."""
+    """A read transaction."""
 
-    def __init__(self, env: LmdbRecords, transaction: lmdb.Transaction) -> None:
+    def __init__(self, env: LmdbRecords, transaction: lmdb.Transaction, table: RangeTable) -> None:
         self._env = env
-        self._transaction: lmdb.Transaction | None = transaction
+        self._transaction = transaction
+        self._table = table
+        self.is_open = True
 
-    def get(self, key: bytes) -> bytes | None:
+    def table(self) -> RangeTable:
         """See store.records.View."""
-        read = self._transaction
-        return None if read is None else self._env.records_db.get(read, key)
+        return self._table
 
-    def node(self, place: bytes) -> bytes | None:
+    def listing(self, range_: StateRange) -> bytes:
         """See store.records.View."""
-        read = self._transaction
-        return None if read is None else self._env.nodes_db.get(read, _place(place))
+        return self._env.nodes_db.get(self._transaction, LISTING + range_.low) or b""
+
+    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+        """See store.records.View."""
+        walk = self._env.records_db.walk(self._transaction, range_.low, range_.high)
+        return ((key, value()) for key, value in walk)
 
     def close(self) -> None:
         """See store.records.View."""
-        if self._transaction is not None:
+        if self.is_open:
             self._transaction.abort()
-            self._transaction = None
+            self.is_open = False
             self._env.closed(self)
 
 
 class _HeldNodes:
-    """The nodes of the trie: changed ones in memory, and the others on disk."""
+    """The ranges and listings of the digest: changed ones in memory, and the others on disk."""
 
     def __init__(self, env: LmdbRecords) -> None:
         self.held: dict[bytes, bytes | None] = {}
         self.changed: dict[bytes, bytes | None] = {}
         self._env = env
 
-    def get(self, place: bytes) -> bytes | None:
+    def get(self, name: bytes) -> bytes | None:
         """See digest.Nodes."""
-        if place in self.held:
-            return self.held[place]
-        return self._env.stored_node(place)
+        if name in self.held:
+            return self.held[name]
+        return self._env.stored_node(name)
 
-    def set(self, place: bytes, node: bytes) -> None:
+    def set(self, name: bytes, node: bytes | None) -> None:
         """See digest.Nodes."""
-        self.held[place] = self.changed[place] = node
+        self.held[name] = self.changed[name] = node
 
-    def remove(self, place: bytes) -> None:
-        """See digest.Nodes."""
-        self.held[place] = self.changed[place] = None
+    def fail(self) -> NoReturn:
+        """See digest.Nodes. Raises DiskFailure."""
+        if self._env.guard is not None:
+            self._env.guard.note_damage()
+        raise DiskFailure("a record of the state is damaged: a restart repairs it")
 
 
 @dataclass(slots=True)
@@ -113,6 +124,7 @@ class _Layer:
     index: int
     records: dict[bytes, bytes | None]
     nodes: dict[bytes, bytes | None]
+    table: RangeTable
 
 
 class LmdbRecords:
@@ -121,9 +133,7 @@ class LmdbRecords:
     Use it from one thread only, except `copy_to`.
     """
 
-    def __init__(
-        self, directory: Path, map_bytes: int = MAP_BYTES, digest_every: int = DIGEST_EVERY
-    ) -> None:
+    def __init__(self, directory: Path, map_bytes: int = MAP_BYTES) -> None:
         self.guard: CommitGuard | None = None
         self.view_bytes_max = sys.maxsize
         """If a commit makes the file grow beyond this size, all views are closed."""
@@ -142,15 +152,12 @@ class LmdbRecords:
         self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
         """Shortcuts for `_merged`, forwards and backwards. They last until a commit."""
         self._changed: dict[bytes, bytes | None] = {}
-        """Changes since the last seal that are included in the digest.
-
-        The others are in `_undigested`.
-        """
+        """The changes since the last seal."""
         self._layers: list[_Layer] = []
-        self._undigested: dict[bytes, bytes | None] = {}
-        self._digest_every = self._digest_at = digest_every
         self._nodes = _HeldNodes(self)
-        self._trie = Trie(self._nodes)
+        self._table = self._load_table()
+        """The ranges of the committed state."""
+        self._digest = RangeDigest(self.get, self.scan, self._nodes, self._table)
         held = self._meta_db.get(self._read, _TARGET)
         self._target: Target | None = None
         self._writing: LmdbWriter | None = None
@@ -175,6 +182,14 @@ class LmdbRecords:
         self._map_bytes = self._env.info()["map_size"]
         self.page_bytes: int = self._env.stat()["psize"]
         self._read = self._env.begin()
+
+    def _load_table(self) -> RangeTable:
+        walk = self.nodes_db.walk(self._read, RANGE, after(RANGE))
+        table = load_table(node() for _, node in walk)
+        if table is None:
+            self._env.close()
+            raise lmdb.CorruptedError("the digest's ranges are damaged")
+        return table
 
     # --- records ---------------------------------------------------------------------------------
 
@@ -241,60 +256,38 @@ class LmdbRecords:
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See store.records.Records."""
         check_records(changes)
+        self._digest.will_change(changes)
         self._held.update(changes)
-        self._undigested.update(changes)
-        # The changes of a large delete wait for the checkpoint: the next put must not pay for them.
-        if 0 <= len(self._undigested) - self._digest_at <= DIGEST_AT_ONCE_MAX:
-            self._digest_some()
+        self._changed.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See store.records.Records."""
         if self.get(key) is not None:
             self._hold(key, None)
 
-    def forget_records(self, keys: list[bytes]) -> None:
-        """Remove records from the digest too, even if the disk has lost them."""
-        for key in keys:
-            self._hold(key, None)
-
     def _hold(self, key: bytes, value: bytes | None) -> None:
+        self._digest.will_change((key,))
         self._held.set(key, value)
-        self._undigested[key] = value
+        self._changed[key] = value
 
     def digest(self) -> bytes:
-        """See store.records.Records."""
-        self._add_to_digest(self._undigested, {})
-        return self._trie.root()
+        """See store.records.Records. Raises DiskFailure."""
+        return self.ranges().table().digest
 
-    def _digest_some(self) -> None:
-        """Add changes to the digest now, so that the checkpoint is faster.
+    def ranges(self) -> RangeDigest:
+        """See store.records.StateRecords. Raises DiskFailure."""
+        self._digest.flush()
+        return self._digest
 
-        This is useful only for records that will hardly change again before the checkpoint: events,
-        and keys if there are so many that few can have been written twice.
-        """
-        undigested, kind = self._undigested, EVENT_KIND[0]
-        keys = {key: value for key, value in undigested.items() if key[0] != kind}
-        if len(keys) >= self._digest_every:
-            keys = {}
-        for key in keys:
-            del undigested[key]
-        self._add_to_digest(undigested, keys)
+    def stored_node(self, name: bytes) -> bytes | None:
+        """A node of the digest as of the last commit, or None."""
+        return self.nodes_db.get(self._read, name)
 
-    def _add_to_digest(
-        self, changes: dict[bytes, bytes | None], left: dict[bytes, bytes | None]
-    ) -> None:
-        self._changed.update(changes)
-        self._trie.update(changes)
-        self._undigested = left
-        self._digest_at = len(left) + self._digest_every
-
-    def node(self, place: bytes) -> bytes | None:
-        """See store.records.StateRecords."""
-        return self._nodes.get(place)
-
-    def stored_node(self, place: bytes) -> bytes | None:
-        """A node as of the last commit, or None."""
-        return self.nodes_db.get(self._read, _place(place))
+    def check_order(self) -> None:
+        """Read all keys on disk. Raises lmdb.Error if a damaged one is out of order."""
+        keys = map(itemgetter(0), self.records_db.walk(self._read, b"", None))
+        if any(first >= second for first, second in pairwise(keys)):
+            raise lmdb.CorruptedError("the keys are out of order")
 
     # --- commits ---------------------------------------------------------------------------------
 
@@ -328,16 +321,21 @@ class LmdbRecords:
             self._target = before
             raise DiskFull("no room to start or end a state transfer: it will be tried again")
 
-    def seal(self, index: int) -> None:
-        """See store.records.StateRecords."""
-        self.digest()
-        self._layers.append(_Layer(index, self._changed, self._nodes.changed))
+    def seal(self, index: int) -> bytes:
+        """See store.records.StateRecords. Raises DiskFailure."""
+        self.ranges().rebalance()
+        self._add_layer(index)
+        return self.digest()
+
+    def _add_layer(self, index: int) -> None:
+        table = self.ranges().table()
+        self._layers.append(_Layer(index, self._changed, self._nodes.changed, table))
         self._changed, self._nodes.changed = {}, {}
 
     def commit(self) -> bool:
         """See store.records.StateRecords. Raises DiskFailure."""
         self._abort_write()
-        self.seal(NOW)
+        self._add_layer(NOW)
         return self._write(NOW, NOW) is not None
 
     def write(self, upto: int) -> int | None:
@@ -386,21 +384,21 @@ class LmdbRecords:
         due = self._due(upto)
         if upto != NOW and _is_history_above(due.records, self.history_bytes_max):
             raise DiskFull("the history would take the log's room: compact it")
-        nodes = {_place(place): node for place, node in due.nodes.items()}
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
         changes = {
             self.records_db: due.records,
-            self.nodes_db: nodes,
+            self.nodes_db: due.nodes,
             self._meta_db: {_TARGET: target},
         }
         return LmdbWriter(self._env, upto, changes)
 
     def _due(self, upto: int) -> _Layer:
         """All uncommitted changes up to a checkpoint."""
-        due = _Layer(upto, {}, {})
+        due = _Layer(upto, {}, {}, self._table)
         for layer in self._layers[: self._count(upto)]:
             due.records.update(layer.records)
             due.nodes.update(layer.nodes)
+            due.table = layer.table
         return due
 
     def _count(self, upto: int) -> int:
@@ -421,6 +419,7 @@ class LmdbRecords:
         self._layers = self._layers[self._count(upto) :]
         self._read.abort()
         self._read = self._env.begin()
+        self._table = written.table
         self._forget(written)
         self.failure = None
         if self.guard is not None:
@@ -429,17 +428,13 @@ class LmdbRecords:
 
     def _forget(self, written: _Layer) -> None:
         """Drop written changes from memory, unless they have changed again."""
-        later = [
-            *self._layers,
-            _Layer(-1, self._changed, self._nodes.changed),
-            _Layer(-1, self._undigested, {}),
-        ]
+        later = [*self._layers, _Layer(-1, self._changed, self._nodes.changed, self._table)]
         later = [layer for layer in later if layer.records or layer.nodes]
         gone = written.records.keys() - set().union(*(layer.records for layer in later))
         self._held.drop(gone)
         self._skips = ({}, {})
-        for place in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
-            del self._nodes.held[place]
+        for name in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
+            del self._nodes.held[name]
 
     def _grow(self) -> None:
         """Double the size of the map.
@@ -456,7 +451,7 @@ class LmdbRecords:
 
     def view(self) -> _View:
         """See store.records.StateRecords."""
-        view = _View(self, self._env.begin())
+        view = _View(self, self._env.begin(), self._table)
         self._views.append(view)
         return view
 
@@ -498,10 +493,5 @@ class LmdbRecords:
 def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> bool:
     if sum(map(len, filter(None, records.values()))) <= limit_bytes:
         return False  # the usual case, and much faster
-    events = (value for key, value in records.items() if value and key[0] == EVENT_KIND[0])
+    events = (value for key, value in records.items() if value and key[0] == EVENT[0])
     return sum(map(len, events)) > limit_bytes
-
-
-def _place(place: bytes) -> bytes:
-    """Convert a place of the trie into a key. LMDB doesn't allow empty keys."""
-    return b"/" + place

@@ -25,7 +25,7 @@ map on a full disk kills the process.
 *Free pages.* LMDB reuses free pages, but never returns them to the file system. Defragmenting
 copies the used pages to a new file, which then replaces the old one. Commits wait meanwhile.
 
-There are two databases: `records`, and `nodes` for the trie of the digest (store/digest.py), so
+There are two databases: `records`, and `nodes` for the ranges of the digest (store/digest.py), so
 that neither must be computed at a start. Other replicas read the state through a view, which is a
 read transaction. The file grows while a view is open, because its pages cannot be reused.
 
@@ -125,18 +125,23 @@ class StateDirectory:
     # --- damage ----------------------------------------------------------------------------------
 
     def _check_at_start(self) -> None:
-        """Drop damaged records, and mark the state as incomplete, so that it is fetched."""
+        """If records are damaged, mark the state as incomplete, so that they are fetched."""
         marker, scrubber = self.path / _DAMAGED, self._scrubber
         try:
             scrubber.check(math.inf if marker.exists() else CHECK_AT_START_S)
+            if scrubber.damaged:  # LMDB could not replace a record that is out of order
+                self.records.check_order()
+            elif marker.exists() and self.records.target is not None:
+                raise lmdb.CorruptedError("a transfer met a record that scans do not find")
         except _DAMAGE as error:
             self.records.close()
             (self.path / _HEADER).unlink()  # the next start begins with an empty state
             raise DiskFailure(f"the state in {self.path} is damaged: {error}") from error
         if scrubber.damaged:
-            detail = f"{len(scrubber.damaged)} records do not match their hashes"
+            detail = f"{len(scrubber.damaged)} ranges of records do not match their hashes"
             _log.error("state-damaged", extra={"detail": detail})
-            self.records.forget_records(scrubber.damaged)
+            for range_ in scrubber.damaged:
+                self.records.ranges().repair(range_)
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
@@ -151,8 +156,7 @@ class StateDirectory:
                 self._scrubber.check(seconds)
             if not self._scrubber.damaged:
                 return
-        with suppress(OSError):
-            (self.path / _DAMAGED).touch()
+        self.note_damage()
         raise DiskFailure(f"the state in {self.path} is damaged: a restart repairs it")
 
     # --- lmdb_records.CommitGuard ----------------------------------------------------------------
@@ -172,6 +176,11 @@ class StateDirectory:
         self._is_synced = False
         if self.on_commit is not None:
             self.on_commit()
+
+    def note_damage(self) -> None:
+        """Make the next start check all records."""
+        with suppress(OSError):
+            (self.path / _DAMAGED).touch()
 
     # --- syncing ---------------------------------------------------------------------------------
 

@@ -8,10 +8,12 @@ with a newer one, and does not fetch the equal parts again.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
+from dwcp.wire.members.state import StateRange
 from dwcp.wire.members.volume import checkpoint_bytes
+from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
 
@@ -51,7 +53,8 @@ class CheckpointStore:
 
         Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
         entries, after large deletes or copies (`ignore_value`), and when a user wants the space
-        back. All members agree on this, because they count from the checkpoint before.
+        back. All members agree on this, because they count from the checkpoint before. They must:
+        a checkpoint can move the bounds of the digest's ranges.
 
         A restored cluster makes one after its first entry. New members cannot compute its state
         from the log, and can copy it only at a stable checkpoint.
@@ -108,7 +111,7 @@ class CheckpointStore:
     def view(self) -> View:
         """Open a view of the state at `saved`, for a backup.
 
-        Close it soon. Its methods return None if the records had to close it early.
+        Close it soon. The records may have to close it early.
         """
         self._backups = [*self._open_backups(), self._records.view()]
         return self._backups[-1]
@@ -119,7 +122,7 @@ class CheckpointStore:
         return bool(self._open_backups())
 
     def _open_backups(self) -> list[View]:
-        return [view for view in self._backups if view.node(b"") is not None]
+        return [view for view in self._backups if view.is_open]
 
     def drop(self) -> None:
         """Close all views."""
@@ -157,13 +160,14 @@ class CheckpointStore:
 
     # --- StateTree -------------------------------------------------------------------------------
 
-    def node(self, place: bytes) -> bytes | None:
+    def own(self) -> RangeReader:
         """See StateTree."""
-        return self._records.node(place)
+        return self._records.ranges()
 
-    def get(self, key: bytes) -> bytes | None:
+    def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
         """See StateTree."""
-        return self._records.get(key)
+        assert self._records.target is not None, "bounds are moved by a checkpoint or a transfer"
+        return self._records.ranges().align(ranges)
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See StateTree."""
@@ -173,7 +177,6 @@ class CheckpointStore:
                 self._records.remove(key)
             else:
                 self._records.set(key, value)
-        self._records.digest()
 
     def save(self) -> None:
         """See StateTree. If the disk is full, the progress stays in memory."""
@@ -182,12 +185,8 @@ class CheckpointStore:
     def holds(self, index: int) -> bool:
         """See StateTree."""
         view = self._views.get(index)
-        return view is not None and view.node(b"") is not None
+        return view is not None and view.is_open
 
-    def shown_node(self, index: int, place: bytes) -> bytes | None:
+    def shown(self, index: int) -> RangeReader:
         """See StateTree."""
-        return self._views[index].node(place)
-
-    def shown_value(self, index: int, key: bytes) -> bytes | None:
-        """See StateTree."""
-        return self._views[index].get(key)
+        return self._views[index]

@@ -1,207 +1,289 @@
 """A digest of the whole state: cheap to update, and able to show where two states differ.
 
-The state is a set of records (key, value). They are stored in a trie with 16 children per node. A
-record's path is the SHA-256 of its key, read as 64 hexadecimal digits (consensus/trie.py
-has an exception for some events). A node with at most `LEAF_RECORDS_MAX` records below it is a
-leaf. The shape of the trie therefore depends only on the set of records, and equal states have
-equal digests, whatever happened before.
+The records are cut into *ranges* of consecutive keys. Each range has a *listing*: the sorted hashes
+of its records. consensus/state_ranges.py defines how the digest covers them. A change replaces one
+hash in one listing, and a listing has at most 512 hashes however many records there are. All
+changes of a listing between two checkpoints share the cost of hashing and storing it.
 
-The hash of a leaf covers its (path, value hash) pairs in ascending order, and the hash of an inner
-node covers its 16 children. The hashed bytes start differently for the two kinds, so neither can be
-mistaken for the other (like RFC 6962, section 2.1). Changes are applied together, so that each node
-is read, hashed and written only once. The cost is O(changed records x depth), and the depth is
-about log16 of the number of records.
+*Bounds.* The digest also covers the bounds of the ranges. They move only in `rebalance`, which all
+members call at the same checkpoints, and not when a member happens to compute a digest or commits.
+A state transfer and a backup carry the bounds with the records.
 
-A node is stored under its *place*, the path from the root in hexadecimal digits. The caller decides
-where: in memory, or on disk, so that a restart need not compute the digest again. To find their
-differences, two replicas compare their tries from the root down and skip equal parts (Castro and
-Liskov 2002 do this with a tree of fixed shape).
+Bounds follow the sizes of the records, and not their hashes. So whichever keys a client chooses, a
+range stays small enough for one message, and two neighbors together fill at least half a range.
 
-consensus/trie.py defines the bytes of a node and their hash.
+The caller decides where ranges and listings are stored: in memory, or on disk, so that a restart
+need not read the records. To find their differences, two replicas compare their hashes from the
+root down and skip equal parts (Castro and Liskov 2002).
 """
 
 from __future__ import annotations
 
-import struct
-from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
-from hashlib import sha256
-from typing import Final, Protocol
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, NoReturn, Protocol
 
-from dwcp_replica.consensus.trie import (
-    ABSENT,
-    DIGITS,
-    EMPTY,
-    FANOUT,
-    INNER,
-    KEY_BYTES_MAX,
-    LEAF,
-    LEAF_RECORDS_MAX,
-    REF_BYTES,
-    child_place,
-    entries_of,
-    is_leaf,
-    node_hash,
-    paths_of,
-    state_digest,
+import msgspec
+
+from dwcp.wire.members.state import StateRange
+from dwcp.wire.signing import HASH_BYTES
+from dwcp_replica.consensus import state_ranges
+from dwcp_replica.consensus.state_ranges import (
+    RangeTable,
+    hashes_in,
+    listing_hash,
+    range_hash,
+    record_hash,
+    record_size,
 )
+
+HASH_EVERY: Final = 2048
+"""After this many changes, they are hashed, so that the next checkpoint has less to do."""
+RANGE: Final = b"range/"
+LISTING: Final = b"listing/"
+"""A node's name is one of these, and then the lower bound of its range."""
+
+_WHOLE: Final = StateRange(b"", None, 0, 0, listing_hash(b""))
+EMPTY: Final = RangeTable((_WHOLE,), (range_hash(_WHOLE),))
+"""The table of a state without records."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(StateRange).decode
 
 
 class Nodes(Protocol):
-    """The storage of a trie's nodes."""
+    """The storage of ranges and listings."""
 
-    def get(self, place: bytes, /) -> bytes | None:
-        """Return the node at a place, or None."""
+    def get(self, name: bytes, /) -> bytes | None:
+        """Return a node, or None."""
         ...
 
-    def set(self, place: bytes, node: bytes) -> None:
-        """Store a node."""
+    def set(self, name: bytes, node: bytes | None) -> None:
+        """Store a node, or remove it (None)."""
         ...
 
-    def remove(self, place: bytes) -> None:
-        """Remove an existing node."""
-        ...
+    def fail(self) -> NoReturn:
+        """Raise an error: the disk has changed a record or a listing.
 
-
-_Ref = tuple[bytes, int]
-"""An inner node's entry for a child: the child's hash, and the number of records below it."""
-
-_NO_REF: Final[_Ref] = (ABSENT, 0)
-_REF: Final = struct.Struct(">32sQ")
-_HASHES: Final = struct.Struct(">x" + "32s8x" * FANOUT)
-_COUNTS: Final = struct.Struct(">x" + "32xQ" * FANOUT)
-_CHILDLESS: Final = INNER + _REF.pack(*_NO_REF) * FANOUT
-_DIGIT: Final = tuple(bytes((digit,)) for digit in DIGITS)
-_SIZES: Final = tuple(size.to_bytes(2, "big") for size in range(KEY_BYTES_MAX + 1))
-_LAST_OF_LOW: Final = tuple(bytes((byte,)) + b"\xff" * 65 for byte in range(256))
-_LAST_OF_HIGH: Final = tuple(_LAST_OF_LOW[byte | 15] for byte in range(256))
-"""By a byte of a path: an ending that sorts after all entries with the same low or high digit."""
-_PATH_BYTES: Final = 32
-_HASHED_BYTES: Final = 64
-"""The first part of a leaf's entry: path and value hash. The leaf's hash covers only this part."""
-
-
-class Trie:
-    """A trie over a set of records. The caller provides the storage of its nodes."""
-
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-
-    def __len__(self) -> int:
-        node = self._nodes.get(b"")
-        return 0 if node is None else _count(node)
-
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Apply changed records. None removes a key."""
-        if not changes:
-            return
-        paths = paths_of(changes)
-        listed = [
-            path if value is None else path + sha256(value).digest() + _SIZES[len(key)] + key
-            for path, (key, value) in zip(paths, changes.items(), strict=True)
-        ]
-        listed.sort()
-        self._update(b"", listed)
-
-    def root_hash(self) -> bytes:
-        """The hash of the root node: 32 bytes."""
-        return node_hash(self._nodes.get(b"") or EMPTY)
-
-    def root(self) -> bytes:
-        """The digest of all records: 32 bytes."""
-        return state_digest(self.root_hash())
-
-    def _update(self, place: bytes, changes: list[bytes]) -> _Ref:
-        """Apply changes below a place. Returns the entry for the parent node.
-
-        A change is a record's entry in a leaf, or only its path if the record is removed. Entries
-        begin with their path. The changes must be sorted.
+        Going on would end in a digest that no other member has.
         """
-        node = self._nodes.get(place)
-        if node is None or is_leaf(node):
-            return self._update_leaf(place, node, changes)
-        inner = _with_children(node, place, changes, self._update)
-        counts = _COUNTS.unpack(inner)
-        if (count := sum(counts)) > LEAF_RECORDS_MAX:
-            return self._put_inner(place, inner), count
-        return self._put_leaf(place, self._gather(place, counts))
-
-    def _update_leaf(self, place: bytes, leaf: bytes | None, changes: list[bytes]) -> _Ref:
-        entries = [] if leaf is None else _entries(leaf)
-        for change in changes:
-            path = change[:_PATH_BYTES]
-            at = bisect_left(entries, path)
-            if at < len(entries) and entries[at].startswith(path):
-                del entries[at]
-            if len(change) > _PATH_BYTES:  # a path alone removes the record
-                entries.insert(at, change)
-        if entries or not place:
-            return self._put(place, entries)
-        if leaf is not None:
-            self._nodes.remove(place)
-        return _NO_REF
-
-    def _put(self, place: bytes, entries: list[bytes]) -> _Ref:
-        """Store sorted entries below a place, as a leaf or as a node with children."""
-        if len(entries) <= LEAF_RECORDS_MAX:
-            return self._put_leaf(place, entries)
-        inner = _with_children(_CHILDLESS, place, entries, self._put)
-        return self._put_inner(place, inner), len(entries)
-
-    def _gather(self, place: bytes, counts: Sequence[int]) -> list[bytes]:
-        """Remove small children and return their entries, which now fit into a single leaf."""
-        entries: list[bytes] = []
-        for nibble, count in enumerate(counts):
-            if count:
-                child = child_place(place, nibble)
-                leaf = self._nodes.get(child)
-                assert leaf is not None, "a child that is counted is there"
-                assert is_leaf(leaf), "a node with few records is a leaf"
-                entries += _entries(leaf)
-                self._nodes.remove(child)
-        return entries
-
-    def _put_leaf(self, place: bytes, entries: list[bytes]) -> _Ref:
-        self._nodes.set(place, LEAF + b"".join(entries))
-        hashed = LEAF + b"".join([entry[:_HASHED_BYTES] for entry in entries])
-        return sha256(hashed).digest(), len(entries)
-
-    def _put_inner(self, place: bytes, inner: bytes) -> bytes:
-        self._nodes.set(place, inner)
-        return sha256(INNER + b"".join(_HASHES.unpack(inner))).digest()
+        ...
 
 
-def _with_children(
-    inner: bytes, place: bytes, entries: list[bytes], put: Callable[[bytes, list[bytes]], _Ref]
-) -> bytes:
-    """Pass sorted entries to `put`, child by child. Returns the inner node with the results."""
-    changed, start, count = bytearray(inner), 0, len(entries)
-    at, is_low = divmod(len(place), 2)
-    last_of = _LAST_OF_LOW if is_low else _LAST_OF_HIGH
-    while start < count:
-        first = entries[start]
-        byte = first[at]
-        nibble = byte & 15 if is_low else byte >> 4
-        end = bisect_left(entries, first[:at] + last_of[byte], start + 1)
-        ref = put(place + _DIGIT[nibble], entries[start:end])
-        _REF.pack_into(changed, 1 + nibble * REF_BYTES, *ref)
-        start = end
-    return bytes(changed)
+@dataclass(slots=True)
+class _Pending:
+    """Hashed changes that are not in their range's listing yet."""
+
+    added: list[bytes] = field(default_factory=list)
+    removed: list[bytes] = field(default_factory=list)
+    size_bytes: int = 0
 
 
-def _entries(leaf: bytes) -> list[bytes]:
-    """Split a leaf into its entries."""
-    entries: list[bytes] = []
-    at, size = 1, len(leaf)
-    while at < size:
-        end = at + 66 + leaf[at + 64] * 256 + leaf[at + 65]
-        entries.append(leaf[at:end])
-        at = end
-    return entries
+def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
+    """Decode all RANGE nodes, in the order of their names. Returns None if they are damaged."""
+    ranges: list[StateRange] = []
+    hashes: list[bytes] = []
+    for node in nodes:
+        hashes.append(node[:HASH_BYTES])
+        if listing_hash(node[HASH_BYTES:]) != hashes[-1]:
+            return None
+        ranges.append(_decode(node[HASH_BYTES:]))
+    if not ranges:
+        return EMPTY
+    is_complete = [b"", *(one.high for one in ranges)] == [*(one.low for one in ranges), None]
+    return RangeTable(ranges, hashes) if is_complete else None
 
 
-def _count(node: bytes) -> int:
-    """The number of records below a node."""
-    if is_leaf(node):
-        return sum(1 for _ in entries_of(node))
-    return sum(_COUNTS.unpack(node))
+def _separator(below: bytes, key: bytes) -> bytes:
+    """The shortest beginning of `key` that is above `below`."""
+    return key[: bisect_right(range(len(key)), below, key=lambda length: key[:length])]
+
+
+class RangeDigest:
+    """The ranges of a set of records, which `get` and `scan` read.
+
+    Call `will_change` before each change of the records, and `flush` before any other method.
+    """
+
+    def __init__(
+        self,
+        get: Callable[[bytes], bytes | None],
+        scan: Callable[[bytes, bytes | None], Iterator[tuple[bytes, bytes]]],
+        nodes: Nodes,
+        table: RangeTable,
+    ) -> None:
+        self._get, self._scan, self._nodes = get, scan, nodes
+        self._ranges = list(table.ranges)
+        self._hashes = list(table.hashes)
+        self._lows = [one.low for one in table.ranges]
+        self._table: RangeTable | None = table
+        self._unhashed: dict[bytes, _Pending] = {}
+        """The keys whose old record is in `removed`, and whose new one is not in `added` yet."""
+        self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
+        """By the number of the range."""
+
+    # --- changes ---------------------------------------------------------------------------------
+
+    def will_change(self, keys: Iterable[bytes]) -> None:
+        """Note that these records are about to be set or removed."""
+        if len(self._unhashed) >= HASH_EVERY:
+            self._hash_changes()
+        unhashed, get, lows = self._unhashed, self._get, self._lows
+        for key in keys:
+            if key not in unhashed:
+                pending = unhashed[key] = self._pending[bisect_right(lows, key) - 1]
+                if (old := get(key)) is not None:
+                    pending.removed.append(record_hash(key, old))
+                    pending.size_bytes -= record_size(key, old)
+
+    def _hash_changes(self) -> None:
+        for key, pending in self._unhashed.items():
+            if (value := self._get(key)) is not None:
+                pending.added.append(record_hash(key, value))
+                pending.size_bytes += record_size(key, value)
+        self._unhashed.clear()
+
+    def flush(self) -> None:
+        """Bring the ranges up to date with all changes."""
+        self._hash_changes()
+        while self._pending:
+            at, pending = self._pending.popitem()
+            old = self._ranges[at]
+            listing = self._edited(old, pending.added, pending.removed)
+            self._put(at, old.low, old.high, old.size_bytes + pending.size_bytes, listing)
+
+    def _edited(self, range_: StateRange, added: list[bytes], removed: list[bytes]) -> bytes:
+        """A range's listing with these changes."""
+        hashes = hashes_in(self._checked_listing(range_))
+        if len(added) > len(hashes) // 8:
+            hashes += added
+            hashes.sort()
+        else:
+            for hash_ in added:
+                hashes.insert(bisect_left(hashes, hash_), hash_)
+        for hash_ in sorted(removed, reverse=True):
+            at = bisect_left(hashes, hash_)
+            if at == len(hashes) or hashes.pop(at) != hash_:
+                self._nodes.fail()
+        return b"".join(hashes)
+
+    # --- state_tree.RangeReader ------------------------------------------------------------------
+
+    def table(self) -> RangeTable:
+        """See RangeReader. Later changes do not affect the result."""
+        if self._table is None:
+            self._table = RangeTable(tuple(self._ranges), tuple(self._hashes))
+        return self._table
+
+    def listing(self, range_: StateRange) -> bytes:
+        """See RangeReader."""
+        return self._nodes.get(LISTING + range_.low) or b""
+
+    def _checked_listing(self, range_: StateRange) -> bytes:
+        listing = self.listing(range_)
+        if listing_hash(listing) != range_.listing:
+            self._nodes.fail()
+        return listing
+
+    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+        """See RangeReader."""
+        return self._scan(range_.low, range_.high)
+
+    # --- bounds ----------------------------------------------------------------------------------
+
+    def rebalance(self) -> None:
+        """Split the ranges that are too large, and merge small neighbors."""
+        ranges, size_max = self._ranges, state_ranges.RANGE_SIZE_MAX
+        large = [at for at, one in enumerate(ranges) if one.size_bytes > size_max and one.count > 1]
+        for at in reversed(large):
+            self._split(at)
+        sizes = pairwise([one.size_bytes for one in ranges])
+        small = [at for at, (left, right) in enumerate(sizes) if left + right <= size_max // 2]
+        for at in reversed(small):
+            if ranges[at].size_bytes + ranges[at + 1].size_bytes <= size_max // 2:
+                self._merge(at, at + 2)
+
+    def repair(self, range_: StateRange) -> None:
+        """Make a range describe the records that it really has, after the disk has changed them."""
+        records = list(self.records_in(range_))
+        size_bytes = sum(record_size(key, value) for key, value in records)
+        at = bisect_left(self._lows, range_.low)
+        self._put(at, range_.low, range_.high, size_bytes, state_ranges.listing_of(records))
+
+    def cut(self, bound: bytes) -> None:
+        """Let a range begin at this key. It reads the records from there to the next bound."""
+        at = bisect_right(self._lows, bound) - 1
+        old = self._ranges[at]
+        if old.low == bound:
+            return
+        moved, size_bytes = [], 0
+        for key, value in self._scan(bound, old.high):
+            moved.append(record_hash(key, value))
+            size_bytes += record_size(key, value)
+        self._put(at, old.low, bound, old.size_bytes - size_bytes, self._edited(old, [], moved))
+        self._insert(at + 1, bound, old.high, size_bytes, b"".join(sorted(moved)))
+
+    def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
+        """See state_tree.StateTree."""
+        if (end := ranges[-1].high) is not None:
+            self.cut(end)
+        aligned = []
+        for wanted in reversed(ranges):  # backwards, no record is read twice
+            self.cut(wanted.low)
+            at = bisect_left(self._lows, wanted.low)
+            high = wanted.high
+            self._merge(at, len(self._lows) if high is None else bisect_left(self._lows, high))
+            aligned.append(self._ranges[at])
+        return aligned[::-1]
+
+    def _split(self, at: int) -> None:
+        """Cut a range into about equal parts that have room to grow."""
+        old, size_max = self._ranges[at], state_ranges.RANGE_SIZE_MAX
+        aim_bytes = old.size_bytes // (old.size_bytes * 4 // (3 * size_max) + 1)
+        every: list[bytes] = []
+        low, previous, start, size_bytes = old.low, b"", 0, 0
+        for key, value in self._scan(old.low, old.high):
+            more_bytes = record_size(key, value)
+            if size_bytes and (size_bytes > aim_bytes or size_bytes + more_bytes > size_max):
+                bound = _separator(previous, key)
+                self._insert(at, low, bound, size_bytes, b"".join(sorted(every[start:])))
+                at, low, start, size_bytes = at + 1, bound, len(every), 0
+            every.append(record_hash(key, value))
+            previous, size_bytes = key, size_bytes + more_bytes
+        self._put(at, low, old.high, size_bytes, b"".join(sorted(every[start:])))
+        if listing_hash(b"".join(sorted(every))) != old.listing:
+            self._nodes.fail()
+
+    def _merge(self, start: int, stop: int) -> None:
+        """Make one range of those with the numbers in [start, stop)."""
+        old = self._ranges[start:stop]
+        if len(old) == 1:
+            return
+        listing = b"".join(sorted(hashes_in(b"".join(map(self._checked_listing, old)))))
+        for one in old[1:]:
+            self._nodes.set(RANGE + one.low, None)
+            self._nodes.set(LISTING + one.low, None)
+        for column in (self._ranges, self._hashes, self._lows):
+            del column[start + 1 : stop]
+        self._put(start, old[0].low, old[-1].high, sum(one.size_bytes for one in old), listing)
+
+    def _insert(
+        self, at: int, low: bytes, high: bytes | None, size_bytes: int, listing: bytes
+    ) -> None:
+        self._ranges.insert(at, _WHOLE)
+        self._hashes.insert(at, b"")
+        self._lows.insert(at, low)
+        self._put(at, low, high, size_bytes, listing)
+
+    def _put(
+        self, at: int, low: bytes, high: bytes | None, size_bytes: int, listing: bytes
+    ) -> None:
+        new = StateRange(low, high, len(listing) // HASH_BYTES, size_bytes, listing_hash(listing))
+        hash_ = range_hash(new)
+        self._ranges[at], self._hashes[at], self._lows[at] = new, hash_, low
+        self._nodes.set(RANGE + low, hash_ + _encode(new))
+        self._nodes.set(LISTING + low, listing)
+        self._table = None

@@ -43,12 +43,11 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.operations import MAX_KEY_BYTES, KeyValue
-from dwcp_replica.consensus.trie import EVENT_KIND
 
 KEY_HEAD: Final = b"\x10"
 LIVE: Final = b"\x11"
 DEAD: Final = b"\x12"
-EVENT: Final = EVENT_KIND
+EVENT: Final = b"\x13"
 LEASE: Final = b"\x14"
 RENEWAL: Final = b"\x15\x00"
 OWNED: Final = b"\x15\x01"
@@ -66,7 +65,7 @@ HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
 _UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING)
 RECORD_OVERHEAD_BYTES: Final = 80
-"""What the database and the digest's trie add to each record, besides a second copy of its key."""
+"""What the database and the digest add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160
 """What the deletion of a key adds, besides a third copy of the key."""
 LEASE_BYTES: Final = 512

@@ -2,8 +2,8 @@
 
 Besides reading and writing, records provide what replication needs:
 
-- a digest whose cost depends only on the changes. Two states are equal exactly if their digests
-  are.
+- a digest whose cost depends only on the changes. Members that have the same records and have
+  sealed them at the same points have the same digest.
 - views of the state at a checkpoint, which later writes don't affect
 - the transfer of the differences between two replicas
 
@@ -16,15 +16,22 @@ last saved checkpoint again.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, Protocol
+from functools import cached_property
+from typing import Any, Final, NoReturn, Protocol
 
 from sortedcontainers import SortedDict
 
-from dwcp_replica.consensus.trie import KEY_BYTES_MAX
-from dwcp_replica.store.digest import Trie
+from dwcp.wire.members.state import StateRange
+from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp_replica.consensus.state_ranges import RangeTable, listing_hash, listing_of
+from dwcp_replica.consensus.state_tree import RangeReader
+from dwcp_replica.store.digest import EMPTY, LISTING, RangeDigest
 from dwcp_replica.store.layout import after
 
+KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
+"""The maximum size of a record's key: a client's key and a prefix."""
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum size of a value. A record must fit into a message to another replica."""
 
@@ -77,18 +84,15 @@ class Records(Reading, Protocol):
         ...
 
 
-class View(Protocol):
+class View(RangeReader, Protocol):
     """The state as it was at a commit, for other replicas.
 
     Close it soon, because it occupies disk space.
     """
 
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value of a key, or None."""
-        ...
-
-    def node(self, place: bytes) -> bytes | None:
-        """Return a node of the state's trie (see digest.py), or None."""
+    @property
+    def is_open(self) -> bool:
+        """False once the view is closed, which the records may do early. It cannot be read then."""
         ...
 
     def close(self) -> None:
@@ -114,8 +118,12 @@ class StateRecords(Records, Protocol):
         """
         ...
 
-    def seal(self, index: int) -> None:
-        """Remember the current state as that of the checkpoint at `index`."""
+    def seal(self, index: int) -> bytes:
+        """Make the current state that of the checkpoint at `index`, and return its digest.
+
+        This can move the bounds of the digest's ranges, so all members must seal at the same
+        indexes.
+        """
         ...
 
     def commit(self) -> bool:
@@ -143,8 +151,8 @@ class StateRecords(Records, Protocol):
         """Open a view of the last committed state."""
         ...
 
-    def node(self, place: bytes) -> bytes | None:
-        """Return a node of the trie as of the last call of `digest`, or None."""
+    def ranges(self) -> RangeDigest:
+        """Return the digest's ranges, with all changes so far."""
         ...
 
 
@@ -163,38 +171,58 @@ def check_records(changes: Mapping[bytes, bytes | None]) -> None:
 
 
 class MemoryNodes:
-    """The nodes of a trie, in memory."""
+    """The ranges and listings of a digest, in memory."""
 
-    def __init__(self, by_place: dict[bytes, bytes] | None = None) -> None:
-        self.by_place = {} if by_place is None else by_place
-        self.get = self.by_place.get
+    def __init__(self, by_name: dict[bytes, bytes]) -> None:
+        self.by_name = by_name
+        self.get = by_name.get
 
-    def set(self, place: bytes, node: bytes) -> None:
+    def set(self, name: bytes, node: bytes | None) -> None:
         """See digest.Nodes."""
-        self.by_place[place] = node
+        if node is None:
+            del self.by_name[name]
+        else:
+            self.by_name[name] = node
 
-    def remove(self, place: bytes) -> None:
+    def fail(self) -> NoReturn:
         """See digest.Nodes."""
-        del self.by_place[place]
+        raise AssertionError("a record in memory was changed behind the digest's back")
 
 
 class MemoryView:
     """A committed state, with the `target` of that time."""
 
+    is_open = True
+
     def __init__(
-        self, records: dict[bytes, bytes], nodes: dict[bytes, bytes], target: Target | None
+        self,
+        records: dict[bytes, bytes],
+        nodes: dict[bytes, bytes],
+        table: RangeTable,
+        target: Target | None,
     ) -> None:
         self.records = records
         self.nodes = nodes
         self.target = target
+        self._table = table
 
-    def get(self, key: bytes) -> bytes | None:
-        """See View."""
-        return self.records.get(key)
+    @cached_property
+    def _keys(self) -> list[bytes]:
+        return sorted(self.records)
 
-    def node(self, place: bytes) -> bytes | None:
+    def table(self) -> RangeTable:
         """See View."""
-        return self.nodes.get(place)
+        return self._table
+
+    def listing(self, range_: StateRange) -> bytes:
+        """See View."""
+        return self.nodes.get(LISTING + range_.low, b"")
+
+    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+        """See View."""
+        keys, high = self._keys, range_.high
+        stop = None if high is None else bisect_left(keys, high)
+        return ((key, self.records[key]) for key in keys[bisect_left(keys, range_.low) : stop])
 
     def close(self) -> None:
         """See View."""
@@ -207,13 +235,12 @@ class MemoryRecords:
     """
 
     def __init__(self, committed: MemoryView | None = None) -> None:
-        committed = committed or MemoryView({}, {}, None)
+        committed = committed or MemoryView({}, {}, EMPTY, None)
         self.committed = committed
         self._map: Any = SortedDict(committed.records)
         self._nodes = MemoryNodes(dict(committed.nodes))
-        self._trie = Trie(self._nodes)
+        self._digest = RangeDigest(self.get, self.scan, self._nodes, committed.table())
         self._target = committed.target
-        self._changed: dict[bytes, bytes | None] = {}
         self._sealed: dict[int, MemoryView] = {}
 
     def __len__(self) -> int:
@@ -239,29 +266,28 @@ class MemoryRecords:
     def set(self, key: bytes, value: bytes) -> None:
         """See Records."""
         check_record(key, value)
+        self._digest.will_change((key,))
         self._map[key] = value
-        self._changed[key] = value
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """See Records."""
         check_records(changes)
+        self._digest.will_change(changes)
         for key, value in changes.items():
             if value is None:
                 del self._map[key]
             else:
                 self._map[key] = value
-        self._changed.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
-        if self._map.pop(key, None) is not None:
-            self._changed[key] = None
+        if key in self._map:
+            self._digest.will_change((key,))
+            del self._map[key]
 
     def digest(self) -> bytes:
         """See Records."""
-        changed, self._changed = self._changed, {}
-        self._trie.update(changed)
-        return self._trie.root()
+        return self.ranges().table().digest
 
     @property
     def target(self) -> Target | None:
@@ -273,15 +299,19 @@ class MemoryRecords:
         self._target = target
         self.commit()
 
-    def seal(self, index: int) -> None:
+    def seal(self, index: int) -> bytes:
         """See StateRecords."""
-        self.digest()
-        self._sealed[index] = MemoryView(dict(self._map), dict(self._nodes.by_place), self._target)
+        self.ranges().rebalance()
+        self._sealed[index] = self._copy()
+        return self.digest()
+
+    def _copy(self) -> MemoryView:
+        table = self.ranges().table()
+        return MemoryView(dict(self._map), dict(self._nodes.by_name), table, self._target)
 
     def commit(self) -> bool:
         """See StateRecords."""
-        self.seal(-1)
-        self.committed = self._sealed.pop(-1)
+        self.committed = self._copy()
         self._sealed.clear()
         return True
 
@@ -300,9 +330,10 @@ class MemoryRecords:
         """See StateRecords."""
         return self.committed
 
-    def node(self, place: bytes) -> bytes | None:
+    def ranges(self) -> RangeDigest:
         """See StateRecords."""
-        return self._nodes.get(place)
+        self._digest.flush()
+        return self._digest
 
 
 class Section:
@@ -345,6 +376,4 @@ class Section:
 
     def digest(self) -> bytes:
         """The digest of these records, computed from scratch."""
-        part = Trie(MemoryNodes())
-        part.update(dict(self.scan()))
-        return part.root()
+        return listing_hash(listing_of(self.scan()))

@@ -334,9 +334,9 @@ class Store:
 
     def seal(self) -> bytes:
         """Return the digest at a checkpoint, and mark the current state for saving."""
-        state = self.digest()
-        self.storage.seal(self.applied_index)
-        return state
+        assert not self.in_entry, "a checkpoint is made where an entry ends"
+        self._save()
+        return self.storage.seal(self.applied_index)
 
     def commit(self) -> bool:
         """Save the current state. Returns False if the disk is full."""

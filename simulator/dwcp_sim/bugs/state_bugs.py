@@ -8,14 +8,12 @@ from __future__ import annotations
 from typing import Any
 
 from dwcp.wire.envelope import decode_batch
-from dwcp.wire.members.state import StableCheckpoint, StateChunk, StateNode
+from dwcp.wire.members.state import StableCheckpoint
 from dwcp_replica.consensus import replica, tables
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.consensus.rules import collection
-from dwcp_replica.consensus.state.transfer import PartsRequest, StateTransfer
 from dwcp_replica.consensus.transfer import state_transfer
-from dwcp_replica.consensus.trie import leaf_hash, path_of
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
 from dwcp_sim.bugs.bug_hunt import Patches
@@ -24,25 +22,18 @@ from dwcp_sim.world.host import Host
 
 def unverified_state(patches: Patches) -> None:
     """Parts of the state are accepted without checking their hash."""
+    original = state_transfer.fault
 
-    def fault(_transfer: StateTransfer, asked: PartsRequest, message: StateChunk) -> str | None:
-        known = all(node.place in asked.places for node in message.nodes)
-        known = known and all(value.key in asked.keys for value in message.values)
-        return None if known else "not-asked"
+    def fault(*arguments: Any) -> str | None:
+        reason = original(*arguments)
+        return None if reason in {"node-hash", "value-hash"} else reason
 
     patches.set(state_transfer, "fault", fault)
 
 
 def unverified_values(patches: Patches) -> None:
     """The values of records are accepted without checking their hash."""
-    original = state_transfer.shown_hash
-
-    def shown_hash(node: StateNode) -> bytes | None:
-        if node.children:
-            return original(node)
-        return leaf_hash(sorted((path_of(r.key), r.hash) for r in node.records))
-
-    patches.set(state_transfer, "shown_hash", shown_hash)
+    patches.set(state_transfer, "has_missing_records", lambda *_: True)
 
 
 def state_without_sessions(patches: Patches) -> None:
@@ -146,8 +137,4 @@ def executes_without_state(patches: Patches) -> None:
 
 def transfer_keeps_deleted_records(patches: Patches) -> None:
     """A state transfer does not remove records that the new state doesn't contain."""
-
-    def below(_state: object, _place: bytes) -> tuple[()]:
-        return ()
-
-    patches.set(state_transfer, "below", below)
+    patches.set(state_transfer, "remove_deleted", lambda *_: None)

@@ -13,11 +13,11 @@ from dwcp.wire.members.peer import (
     PrePrepare,
     VoteSig,
 )
-from dwcp.wire.members.state import StableCheckpoint, StateChunk, StateNode, StateRecord
+from dwcp.wire.members.state import RangeRecords, StableCheckpoint, StateChunk, StatePage
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import catchup
-from dwcp_replica.consensus.trie import value_hash
 from dwcp_sim.world.liar import Context, Liar
 
 
@@ -38,43 +38,44 @@ class LyingState(Liar):
         return [out]
 
     def _chunk(self, chunk: StateChunk) -> StateChunk:
-        if chunk.values and self.random.random() < 0.5:
-            values = tuple(msgspec.structs.replace(v, value=v.value + b"!") for v in chunk.values)
-            return msgspec.structs.replace(chunk, values=values)
-        if not chunk.nodes:
-            return msgspec.structs.replace(chunk, values=())
-        at = self.random.randrange(len(chunk.nodes))
-        nodes = list(chunk.nodes)
-        nodes[at] = self._node(nodes[at])
-        return msgspec.structs.replace(chunk, nodes=tuple(nodes))
+        if chunk.ranges:
+            parts = list(chunk.ranges)
+            at = self.random.randrange(len(parts))
+            parts[at] = self._records(parts[at])
+            return msgspec.structs.replace(chunk, ranges=tuple(parts))
+        if self.random.random() < 0.5:  # it must be trusted for a while to be asked for records
+            return chunk
+        if chunk.pages:
+            return msgspec.structs.replace(chunk, pages=tuple(map(self._page, chunk.pages)))
+        root = self.random.choice((chunk.root[32:], self.random_bytes(32) + chunk.root[32:]))
+        return msgspec.structs.replace(chunk, root=root)
 
-    def _node(self, node: StateNode) -> StateNode:
-        if node.children:
-            children = list(node.children)
-            children[self.random.randrange(16)] = self.random.choice(
-                (bytes(32), self.random_bytes(32))
-            )
-            return msgspec.structs.replace(node, children=tuple(children))
-        records = list(node.records)
-        if not records:
-            return msgspec.structs.replace(node, records=(self._invented(),))
-        at = self.random.randrange(len(records))
-        match self.random.randrange(4):
+    def _page(self, page: StatePage) -> StatePage:
+        ranges = list(page.ranges)
+        at = self.random.randrange(len(ranges))
+        match self.random.randrange(3):
             case 0:
-                del records[at]
+                del ranges[at]
             case 1:
-                records.append(self._invented())
-            case 2:  # the hash stays, so a member that checks only hashes would believe it
-                value = (records[at].value or b"") + b"!"
-                records[at] = msgspec.structs.replace(records[at], value=value)
+                ranges[at] = msgspec.structs.replace(ranges[at], low=ranges[at].low + b"\0")
             case _:
-                value = (records[at].value or b"") + b"!"
-                records[at] = StateRecord(records[at].key, value_hash(value), value)
-        return msgspec.structs.replace(node, records=tuple(records[:16]))
+                ranges[at] = msgspec.structs.replace(ranges[at], listing=self.random_bytes(32))
+        return msgspec.structs.replace(page, ranges=tuple(ranges))
 
-    def _invented(self) -> StateRecord:
-        value = self.random_bytes(8)
-        return StateRecord(b"\x10" + self.random_bytes(8), value_hash(value), value)
+    def _records(self, part: RangeRecords) -> RangeRecords:
+        records = list(part.records)
+        at = self.random.randrange(len(records) or 1)
+        match self.random.randrange(4) if records else 0:
+            case 0:
+                records.append((b"\x10" + self.random_bytes(8), self.random_bytes(8)))
+            case 1:
+                del records[at]
+            case 2:  # the listing stays, so a member that checks only listings would believe it
+                records[at] = (records[at][0], records[at][1] + b"!")
+            case _:
+                records[at] = (records[at][0], records[at][1] + b"!")
+                return RangeRecords(part.number, listing_of(records), tuple(records))
+        return msgspec.structs.replace(part, records=tuple(records))
 
     def _checkpoint(self, shown: StableCheckpoint) -> StableCheckpoint:
         self._first = self._first or shown

@@ -21,6 +21,7 @@ from dwcp.wire.backup import (
     framed,
     parts_of,
 )
+from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import SignedGenesis
 from dwcp_replica.store.backup import BackupFaultError, Importer
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -77,6 +78,20 @@ async def test_a_backup_has_the_gateways_accounts(tmp_path: Path) -> None:
     assert accounts == AccountsResponse(2, enabled=True, data=b"users")
 
 
+@pytest.mark.slow
+async def test_a_state_of_several_ranges_and_parts_is_restored(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        for number in range(6):
+            put = client.envelope(PutRequest(b"large%d" % number, bytes(600_000)))
+            client.agreed(await cluster.http.post_all(cluster.places, put))
+        await write(cluster, client, 0, 20)  # until a checkpoint has them
+        data = await take(cluster, cluster.places[0])
+    parts = [part for part in parts_of([data]) if isinstance(part, BackupRecords)]
+    assert sum(bool(part.bounds) for part in parts) > 1
+    assert imported(data).origin is not None
+
+
 def test_a_backup_can_be_read_in_chunks_of_any_size(backups: Backups) -> None:
     pieces = (backups[1][at : at + 7] for at in range(0, len(backups[1]), 7))
     assert list(parts_of(pieces)) == list(parts_of([backups[1]]))
@@ -97,16 +112,24 @@ def _without_votes(part: BackupPart) -> BackupPart:
 def _other_value(part: BackupPart) -> BackupPart:
     if isinstance(part, BackupRecords) and part.pairs:
         (key, value), *others = part.pairs
-        return BackupRecords(((key, value + b"!"), *others))
+        return BackupRecords(((key, value + b"!"), *others), part.bounds)
     return part
 
 
 def _missing_record(part: BackupPart) -> BackupPart:
-    return BackupRecords(part.pairs[1:]) if isinstance(part, BackupRecords) else part
+    return BackupRecords(part.pairs[1:], part.bounds) if isinstance(part, BackupRecords) else part
 
 
 def _repeated_record(part: BackupPart) -> BackupPart:
-    return BackupRecords(part.pairs * 2) if isinstance(part, BackupRecords) else part
+    return BackupRecords(part.pairs * 2, part.bounds) if isinstance(part, BackupRecords) else part
+
+
+def _other_bounds(part: BackupPart) -> BackupPart:
+    return BackupRecords(part.pairs, (b"\x11",)) if isinstance(part, BackupRecords) else part
+
+
+def _empty_key(part: BackupPart) -> BackupPart:
+    return BackupRecords(((b"", b""),)) if isinstance(part, BackupRecords) else part
 
 
 def _other_body(part: BackupPart) -> BackupPart:
@@ -138,6 +161,8 @@ def _no_entries(part: BackupPart) -> BackupPart | None:
         (_other_value, "state is not the one that was certified"),
         (_missing_record, "state is not the one that was certified"),
         (_repeated_record, "has a record twice"),
+        (_other_bounds, "state is not the one that was certified"),
+        (_empty_key, "a record of an invalid size"),
         (_other_body, "not what its header says"),
         (_uncertified, "nothing proves that entry"),
         (_unsigned_genesis, "not all members have signed"),

@@ -7,10 +7,9 @@ import cProfile
 import pytest
 
 from dwcp.wire.members.peer import Append, Appended
-from dwcp.wire.members.state import FetchState
+from dwcp.wire.members.state import FetchState, WantedRange
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp_replica.consensus.state.epoch_end import ORDERS_MAX
-from dwcp_replica.consensus.trie import LEAF_RECORDS_MAX
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 
@@ -47,17 +46,17 @@ def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
     assert forwarded == 0
 
 
-@pytest.mark.parametrize("by", ["key", "place"])
-def test_a_request_for_state_reads_a_long_value_only_a_few_times(by: str) -> None:
+@pytest.mark.parametrize("claims_to_know", [False, True])
+def test_a_request_for_state_reads_a_long_value_only_a_few_times(claims_to_know: bool) -> None:
     talk = Stateful()
     talk.open()
     talk.put(0, 1, bytes(MIB))
-    state, index = talk.checkpoints[0], talk.replicas[0].stable_index
-    records = dict(talk.stores[0].records())
-    assert len(records) <= LEAF_RECORDS_MAX, "the root is the only leaf"
-    key = max(records, key=lambda key: len(records[key]))
-    places, keys = ((), (key,) * 128) if by == "key" else ((b"",) * 128, ())
+    index = talk.replicas[0].stable_index
+    view = talk.checkpoints[0].shown(index)
+    number, largest = max(enumerate(view.table().ranges), key=lambda one: one[1].size_bytes)
+    assert largest.size_bytes > MIB
+    wanted = WantedRange(number, view.listing(largest) if claims_to_know else b"")
     with cProfile.Profile() as profile:
-        talk.receive(0, LIAR, FetchState(index, bytes(32), places, keys))
+        talk.receive(0, LIAR, FetchState(index, bytes(32), root=False, ranges=(wanted,) * 128))
     calls = {entry.code: entry.callcount for entry in profile.getstats()}
-    assert calls[state.shown_value.__code__] <= (1 if by == "key" else 16 * len(records))
+    assert calls[view.records_in.__code__] <= (8 if claims_to_know else 1)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import cProfile
 import os
 import secrets
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -13,11 +15,13 @@ from random import Random
 import lmdb
 import pytest
 
+from dwcp_replica.consensus.state_ranges import record_hash
 from dwcp_replica.durable import DiskFailure, state_files
-from dwcp_replica.durable.lmdb_records import DIGEST_AT_ONCE_MAX, LmdbRecords
+from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.store.digest import HASH_EVERY
 from dwcp_replica.store.layout import event_key
-from support.durable.states import killed, written
+from support.durable.states import killed, read, written
 
 
 def data_file(directory: StateDirectory) -> Path:
@@ -141,7 +145,7 @@ def test_too_many_readers_are_not_taken_for_damage(
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_a_changed_value_is_dropped_and_the_state_is_fetched(
+def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
 ) -> None:
     directory = StateDirectory.open(tmp_path / "state")
@@ -158,10 +162,69 @@ def test_a_changed_value_is_dropped_and_the_state_is_fetched(
         directory.close()
     records = (again := StateDirectory.open(directory.path)).records
     assert records.target is not None
-    assert (records.get(b"account"), records.get(b"k000499")) == (None, b"v499")
+    assert records.digest() != digest, "a transfer finds the difference"
+    assert records.get(b"k000499") == b"v499"
     records.set(b"account", b"balance=1")
     assert records.digest() == digest
     again.close()
+
+
+def damaged(path: Path, old: bytes, new: bytes) -> tuple[StateDirectory, bytes]:
+    """Open a state of several ranges after its file has changed. Also returns its true digest."""
+    directory = StateDirectory.open(path)
+    records = directory.records
+    records.update({b"k%06d" % number: b"value %06d" % number for number in range(1200)})
+    digest = records.seal(1)
+    records.commit()
+    data = data_file(directory)
+    killed(directory)
+    assert old in data.read_bytes()
+    data.write_bytes(data.read_bytes().replace(old, new))
+    return StateDirectory.open(path), digest
+
+
+@pytest.mark.parametrize(
+    ("old", "change"),
+    [
+        (b"value 000700", lambda records: records.remove(b"k000700")),
+        (b"value 000700", lambda records: records.set(b"k000701", bytes(900_000))),
+        (record_hash(b"k000700", b"value 000700"), lambda records: records.set(b"k000701", b"")),
+    ],
+    ids=["removed", "its range is split", "its listing is changed"],
+)
+def test_damage_that_a_checkpoint_meets_does_not_reach_the_digest(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    old: bytes,
+    change: Callable[[LmdbRecords], None],
+) -> None:
+    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
+    directory, digest = damaged(tmp_path / "state", old, bytes(len(old)))
+    change(directory.records)
+    with pytest.raises(DiskFailure, match="a restart repairs it"):
+        directory.records.seal(2)
+    again = StateDirectory.open(killed(directory))
+    assert again.records.target is not None
+    again.records.set(b"k000700", b"value 000700")
+    assert again.records.digest() == digest
+    again.close()
+
+
+def test_a_state_with_a_key_out_of_order_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 60.0)
+    with pytest.raises(DiskFailure, match="out of order"):
+        damaged(tmp_path / "state", b"k000700value", b"z000700value")
+    again = StateDirectory.open(tmp_path / "state")
+    assert list(again.records.scan(b"")) == []
+    again.close()
+
+
+def test_a_state_with_a_damaged_range_is_replaced(tmp_path: Path) -> None:
+    directory, _ = damaged(tmp_path / "state", b"\x95\xc4\x00\xc4", b"\x95\xc4\x01\xc4")
+    assert list(directory.records.scan(b"")) == []
+    directory.close()
 
 
 def mostly_deleted(path: Path) -> StateDirectory:
@@ -226,12 +289,12 @@ def test_a_full_map_grows_and_closes_open_views(tmp_path: Path) -> None:
     records.set(b"a", b"1")
     records.commit()
     view = records.view()
-    assert view.get(b"a") == b"1"
+    assert read(view) == {b"a": b"1"}
     for number in range(2000):
         records.set(b"k%d" % number, bytes(1000))
     records.commit()
-    assert view.get(b"a") is None, "nobody may read while the map is replaced"
-    assert records.view().get(b"k1999") == bytes(1000)
+    assert not view.is_open, "nobody may read while the map is replaced"
+    assert read(records.view())[b"k1999"] == bytes(1000)
     assert records.used_bytes > 2_000_000
     records.close()
 
@@ -270,15 +333,14 @@ def test_only_changes_up_to_the_stable_checkpoint_are_committed(tmp_path: Path) 
         for number in range(60):
             records.set(b"k%d" % (number + index), b"at %d" % index)
         records.remove(b"k%d" % (index + 1))
-        digests[index] = records.digest()
-        records.seal(index)
+        digests[index] = records.seal(index)
     records.set(b"k40", b"later")
     assert records.write(20) == 20
     assert records.get(b"k40") == b"later"
     assert records.get(b"k12") == b"at 10"
     assert records.get(b"k85") == b"at 30"
     assert records.get(b"k31") is None
-    view = records.view()
+    view = read(records.view())
     assert (view.get(b"k40"), view.get(b"k79"), view.get(b"k85")) == (b"at 20", b"at 20", None)
     again = StateDirectory.open(killed(directory))
     assert again.records.digest() == digests[20]
@@ -293,13 +355,12 @@ def test_a_large_state_is_written_part_by_part(tmp_path: Path) -> None:
     digests = {}
     for index in (10, 20):
         records.update({b"k%05d" % number: b"at %d" % index for number in range(5000)})
-        digests[index] = records.digest()
-        records.seal(index)
+        digests[index] = records.seal(index)
         assert records.write(10) is None
         assert records.is_writing
     records.set(b"k00001", b"later")
     view = records.view()
-    assert view.get(b"k00001") is None
+    assert not read(view)
     view.close()
     assert [index_written for _ in range(50) if (index_written := records.write(20)) is not None][
         :2
@@ -353,11 +414,15 @@ def test_committed_changes_are_dropped_from_memory(tmp_path: Path) -> None:
 
 def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> None:
     records = LmdbRecords(tmp_path)
-    keys = [b"\x10%d" % number for number in range(2 * DIGEST_AT_ONCE_MAX)]
+    keys = [b"\x10%d" % number for number in range(4 * HASH_EVERY)]
     for key in keys:
         records.set(key, b"v")
     for key in keys:
         records.remove(key)
-    records.update({b"\x10put": b"v"})
-    assert not records._changed
+    with cProfile.Profile() as profile:
+        records.update({b"\x10put": b"v"})
+    assert (
+        sum(e.callcount for e in profile.getstats() if e.code is records.get.__code__)
+        <= 1 + HASH_EVERY
+    )
     records.close()

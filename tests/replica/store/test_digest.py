@@ -1,148 +1,140 @@
+"""The digest's ranges: they describe the records, stay within their limits, and agree."""
+
 from __future__ import annotations
 
-from hashlib import sha256
+import cProfile
+from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dwcp.wire.signing import digest
-from dwcp_replica.consensus import trie as module
-from dwcp_replica.consensus.trie import LEAF_RECORDS_MAX, node_hash
-from dwcp_replica.store import digest as keeper
-from dwcp_replica.store.digest import Trie
-from dwcp_replica.store.layout import event_key
-from dwcp_replica.store.records import MemoryNodes
+from dwcp_replica.consensus.state_ranges import (
+    RANGE_SIZE_MAX,
+    listing_hash,
+    listing_of,
+    record_hash,
+    record_size,
+)
+from dwcp_replica.store.records import MemoryRecords
 
 
 def key_of(number: int) -> bytes:
-    return b"r%d" % number
+    return b"r%06d" % number
 
 
-def naive(records: dict[int, bytes]) -> bytes:
-    """The same digest from scratch, by recursion over hexadecimal strings."""
-    pairs = sorted(
-        (sha256(key_of(number)).hexdigest(), sha256(value).digest())
-        for number, value in records.items()
-    )
-
-    def node(part: list[tuple[str, bytes]], depth: int) -> bytes:
-        if len(part) <= LEAF_RECORDS_MAX:
-            return sha256(b"\x00" + b"".join(bytes.fromhex(p) + v for p, v in part)).digest()
-        children = ([x for x in part if x[0][depth] == c] for c in "0123456789abcdef")
-        return sha256(
-            b"\x01" + b"".join(node(c, depth + 1) if c else bytes(32) for c in children)
-        ).digest()
-
-    return digest("state", node(pairs, 0))
+def filled(count: int, key: Callable[[int], bytes] = key_of) -> MemoryRecords:
+    records = MemoryRecords()
+    records.update({key(number): b"v" for number in range(count)})
+    records.seal(1)
+    return records
 
 
+def check_ranges(records: MemoryRecords) -> None:
+    """Compare each range with the records, and check that the ranges cover all keys."""
+    digest = records.ranges()
+    ranges = digest.table().ranges
+    assert [b"", *(one.high for one in ranges)] == [*(one.low for one in ranges), None]
+    for one in ranges:
+        inside = list(records.scan(one.low, one.high))
+        assert digest.listing(one) == listing_of(inside)
+        assert one.listing == listing_hash(listing_of(inside))
+        assert (one.count, one.size_bytes) == (len(inside), sum(record_size(*r) for r in inside))
+    records.commit()
+    assert len(records.committed.nodes) <= 2 * len(ranges), "merged ranges leave nothing behind"
+
+
+def check_limits(records: MemoryRecords) -> None:
+    ranges = records.ranges().table().ranges
+    assert all(one.size_bytes <= RANGE_SIZE_MAX or one.count == 1 for one in ranges)
+    assert all(a.size_bytes + b.size_bytes > RANGE_SIZE_MAX // 2 for a, b in pairwise(ranges))
+
+
+VALUES = [b"", b"x" * 30_000, b"y" * 100_000, b"z" * (RANGE_SIZE_MAX + 1), None, None]
 STEPS = st.lists(
-    st.tuples(st.integers(0, 9), st.integers(0, 300), st.sampled_from([b"", b"x", b"y", None])),
-    max_size=60,
+    st.tuples(st.integers(0, 80), st.integers(1, 30), st.integers(0, 5), st.booleans()), max_size=12
 )
 
 
-@pytest.mark.slow
+@settings(max_examples=25)
 @given(STEPS)
-def test_an_updated_trie_equals_one_built_from_scratch(
-    steps: list[tuple[int, int, bytes | None]],
+def test_members_agree_whenever_they_digest_commit_and_restart(
+    steps: list[tuple[int, int, int, bool]],
 ) -> None:
-    """Each step sets or removes a run of records, so that nodes split and merge."""
-    nodes = MemoryNodes()
-    tree, records = Trie(nodes), dict[int, bytes]()
-    for spacing, start, value in steps:
-        run = range(start, start + spacing * 20, max(spacing, 1))
-        tree.update({key_of(number): value for number in run})
-        for number in run:
-            if value is None:
-                records.pop(number, None)
-            else:
-                records[number] = value
-        if spacing == 0:
-            assert tree.root() == naive(records)
-    assert tree.root() == naive(records)
-    assert len(tree) == len(records)
-    again = MemoryNodes()
-    Trie(again).update({key_of(number): value for number, value in records.items()})
-    held = {place: node for place, node in nodes.by_place.items() if node != b"\x00"}
-    assert held == {place: node for place, node in again.by_place.items() if node != b"\x00"}
+    """Each step sets or removes a run of records, so that ranges split and merge."""
+    calm, busy = MemoryRecords(), MemoryRecords()
+    for start, count, kind, is_checkpoint in steps:
+        value = VALUES[kind]
+        run = [key_of(start + n) for n in range(1 if kind == 3 else count)]
+        for records, keys in ((calm, run), (busy, run[::-1])):
+            for key in keys:
+                records.remove(key) if value is None else records.set(key, value)
+        busy.commit()
+        busy = MemoryRecords(busy.committed)
+        if is_checkpoint:
+            assert calm.seal(1) == busy.seal(1)
+            check_limits(calm)
+    assert calm.digest() == busy.digest()
+    check_ranges(calm)
 
 
-def test_the_digest_does_not_depend_on_order_or_removed_records() -> None:
-    forward, backward = Trie(MemoryNodes()), Trie(MemoryNodes())
-    for number in range(1000):
-        forward.update({key_of(number): b"v"})
-    for number in reversed(range(3000)):
-        backward.update({key_of(number): b"v"})
-    for number in range(1000, 3000):
-        backward.update({key_of(number): None})
-    assert forward.root() == backward.root() == naive(dict.fromkeys(range(1000), b"v"))
+@pytest.mark.parametrize(
+    ("count", "key"),
+    [
+        (3000, key_of),
+        (3000, lambda number: b"a" * (number + 1)),
+        (400, lambda number: bytes(16_000) + key_of(number)),
+    ],
+    ids=["short", "each begins with the one before", "long"],
+)
+def test_ranges_split_and_merge_whatever_the_keys(count: int, key: Callable[[int], bytes]) -> None:
+    records = filled(count, key)
+    assert len(records.ranges().table().ranges) > 5
+    for step in (lambda number: number % 5, lambda _: True):
+        check_limits(records)
+        check_ranges(records)
+        for number in filter(step, range(count)):
+            records.remove(key(number))
+        records.seal(2)
+    assert records.digest() == MemoryRecords().digest()
 
 
 def test_any_changed_byte_changes_the_digest() -> None:
-    tree = Trie(MemoryNodes())
-    tree.update({key_of(number): b"value-%d" % number for number in range(500)})
-    before = tree.root()
-    for number in range(0, 500, 50):
-        value = b"value-%d" % number
-        for position in range(len(value)):
-            changed = bytearray(value)
-            changed[position] ^= 1
-            tree.update({key_of(number): bytes(changed)})
-            assert tree.root() != before
-        tree.update({key_of(number): value})
-        assert tree.root() == before
+    records = filled(1000)
+    before = records.digest()
+    for number in range(0, 1000, 100):
+        records.set(key_of(number), b"w")
+        assert records.digest() != before
+        records.set(key_of(number), b"v")
+        assert records.digest() == before
+    assert record_hash(b"ab", b"c") != record_hash(b"a", b"bc")
 
 
-def test_an_inner_node_contains_the_hashes_of_its_children() -> None:
-    nodes = MemoryNodes()
-    Trie(nodes).update({key_of(number): b"v" for number in range(2000)})
-    inner = [place for place, node in nodes.by_place.items() if not module.is_leaf(node)]
-    assert len(inner) > 1
-    for place in inner:
-        for nibble, hash_ in enumerate(module.child_hashes(nodes.by_place[place])):
-            child = nodes.by_place.get(module.child_place(place, nibble))
-            assert (module.ABSENT if child is None else node_hash(child)) == hash_
+@pytest.mark.parametrize(("mine", "theirs"), [(1, 2000), (2000, 3), (1500, 2600)])
+def test_aligned_ranges_have_the_bounds_of_another_state(mine: int, theirs: int) -> None:
+    records, wanted = filled(mine), filled(theirs).ranges().table().ranges
+    for start in range(0, len(wanted), 2):
+        records.ranges().align(wanted[start : start + 2])
+    assert [one.low for one in records.ranges().table().ranges] == [one.low for one in wanted]
+    check_ranges(records)
 
 
-def test_events_that_follow_each_other_share_leaves() -> None:
-    """Consecutive events change an eighth as many leaves, and never overfill a leaf."""
-    nodes = MemoryNodes()
-    tree = Trie(nodes)
-    tree.update({event_key(revision, 0): b"e" for revision in range(1, 20_001)})
-    held = dict(nodes.by_place)
-    tree.update({event_key(revision, 0): b"f" for revision in range(10_000, 10_256)})
-    changed = [place for place, node in nodes.by_place.items() if held[place] != node]
-    assert sum(module.is_leaf(nodes.by_place[place]) for place in changed) <= 256 // 8 + 1
-    tree.update({event_key(7, place): b"t" for place in range(1, 3000)})
-    tree.update({event_key(7, 2**24 + place): b"t" for place in range(300)})
-    assert len(tree) == 20_000 + 2999 + 300
-    assert max(map(len, nodes.by_place)) < 12, "no deep chains"
-    by_path = {module.path_of(event_key(r, s)) for r in range(1, 300) for s in (0, 1, 7, 8, 300)}
-    assert len(by_path) == 299 * 5
+def test_the_cost_of_a_change_does_not_depend_on_the_number_of_records() -> None:
+    def cost(count: int) -> tuple[int, int]:
+        """The records that are hashed for a change, and the bytes that are stored."""
+        records = filled(count)
+        records.commit()
+        before = records.committed.nodes
+        with cProfile.Profile() as profile:
+            records.set(key_of(500), b"w")
+            records.seal(2)
+        records.commit()
+        calls = {entry.code: entry.callcount for entry in profile.getstats()}
+        nodes = records.committed.nodes.items()
+        return calls[record_hash.__code__], sum(len(n) for at, n in nodes if before[at] != n)
 
-
-@pytest.mark.slow
-def test_the_cost_of_an_update_hardly_depends_on_the_number_of_records(monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    """Ten changes need no more hashing when there are a hundred times as many records."""
-    calls = 0
-
-    def counted(data: bytes = b"") -> object:
-        nonlocal calls
-        calls += 1
-        return sha256(data)
-
-    monkeypatch.setattr(module, "sha256", counted)
-    monkeypatch.setattr(keeper, "sha256", counted)
-
-    def cost(size: int) -> int:
-        nonlocal calls
-        tree = Trie(MemoryNodes())
-        tree.update({key_of(number): b"v" for number in range(size)})
-        calls = 0
-        tree.update({key_of(number): b"w" for number in range(10)})
-        tree.root()
-        return calls
-
-    assert cost(100_000) <= cost(1000) + 3 * 10
+    for count in (1000, 30_000):
+        hashed, stored_bytes = cost(count)
+        assert hashed == 2
+        assert stored_bytes < 17_000

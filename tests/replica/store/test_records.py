@@ -1,4 +1,4 @@
-"""Records: an ordered map whose digest depends only on its content, in memory and on disk."""
+"""Records: an ordered map with a digest of its content, in memory and on disk."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dwcp_replica.consensus.trie import EVENT_KIND
+from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.store.digest import Trie
-from dwcp_replica.store.records import MemoryNodes, MemoryRecords, Section, StateRecords
+from dwcp_replica.store.layout import EVENT
+from dwcp_replica.store.records import MemoryRecords, Section, StateRecords
+from support.durable.states import read
 
 Make = Callable[[], StateRecords]
 
@@ -62,7 +63,7 @@ def test_equal_content_means_equal_digest_whatever_the_history(make: Make) -> No
 
 def event(number: int) -> bytes:
     """The key of an event that is alone in its revision."""
-    return EVENT_KIND + number.to_bytes(8, "big") + bytes(4)
+    return EVENT + number.to_bytes(8, "big") + bytes(4)
 
 
 STEPS = st.lists(
@@ -119,19 +120,21 @@ def test_records_in_memory_and_on_disk_behave_like_a_dictionary(
 ) -> None:
     """Sets, removals, scans in both directions and commits act the same in memory and on disk.
 
-    On disk, consecutive records are digested early, and may change afterwards.
+    Records are hashed early, and may change afterwards.
     """
-    with TemporaryDirectory() as directory:
-        disk = LmdbRecords(Path(directory), digest_every=4)
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dwcp_replica.store.digest.HASH_EVERY", 4)
+        disk = LmdbRecords(Path(directory))
         kinds: list[StateRecords] = [MemoryRecords(), disk]
         model: dict[bytes, bytes] = {}
         for step in steps:
             taken(step, kinds, model)
-        scratch = Trie(MemoryNodes())
-        scratch.update(dict(model))
+        scratch = MemoryRecords()
+        for key, value in model.items():
+            scratch.set(key, value)
         for records in kinds:
             assert {k: records.get(k) for k in model} == model
-            assert records.digest() == scratch.root()
+            assert records.digest() == scratch.digest()
             records.commit()
             assert dict(records.scan(b"")) == model
         disk.close()
@@ -143,13 +146,13 @@ def test_later_writes_do_not_change_a_view(make: Make) -> None:
         records.set(b"%d" % number, b"old")
     records.commit()
     view = records.view()
-    root = view.node(b"")
+    before = records.digest()
     records.set(b"7", b"new")
     records.remove(b"8")
     records.commit()
-    assert (view.get(b"7"), view.get(b"8"), view.node(b"")) == (b"old", b"old", root)
-    assert records.view().get(b"7") == b"new"
-    assert records.node(b"") != root
+    assert (read(view)[b"7"], read(view)[b"8"], view.table().digest) == (b"old", b"old", before)
+    assert read(records.view())[b"7"] == b"new"
+    assert records.view().table().digest == records.digest() != before
     view.close()
 
 
@@ -167,7 +170,7 @@ def test_a_section_sees_only_the_records_with_its_prefix(make: Make) -> None:
     alone = MemoryRecords()
     alone.set(b"k", b"v")
     alone.set(b"l", b"w")
-    assert section.digest() == alone.digest()
+    assert section.digest() == listing_hash(listing_of(alone.scan(b"")))
 
 
 def test_too_large_a_record_fails_an_assertion(make: Make) -> None:

@@ -22,8 +22,7 @@ from dwcp.wire.operations import (
     RangeRequest,
 )
 from dwcp_replica.store import RefusalReason, Store, StoreLimits, layout
-from dwcp_replica.store.digest import Trie
-from dwcp_replica.store.records import MemoryNodes, MemoryRecords
+from dwcp_replica.store.records import MemoryRecords
 from support.store.driver import (
     ALICE,
     BOB,
@@ -57,9 +56,9 @@ ALL_OF_KEYS = {
 
 
 def from_scratch(store: Store) -> bytes:
-    tree = Trie(MemoryNodes())
-    tree.update(dict(store.records()))
-    return tree.root()
+    scratch = MemoryRecords()
+    scratch.update(dict(store.records()))
+    return scratch.digest()
 
 
 def test_the_digest_of_a_fixed_history_never_changes() -> None:
@@ -77,17 +76,17 @@ def test_the_digest_covers_every_kind_of_record() -> None:
     scenario(driver)
     records = dict(driver.store.records())
     assert {key[:1] for key in records} == {ROOT, SESSION, REPLY, *ALL_OF_KEYS}
-    tree = Trie(MemoryNodes())
-    tree.update(dict(records))
-    right = tree.root()
+    scratch = MemoryRecords()
+    scratch.update(dict(records))
+    right = scratch.digest()
     assert right == driver.store.digest()
     for key, record in records.items():
         for position in {0, len(record) // 2, len(record) - 1} if record else ():
             wrong = bytearray(record)
             wrong[position] ^= 0x40
-            tree.update({key: bytes(wrong)})
-            assert tree.root() != right
-        tree.update({key: record})
+            scratch.update({key: bytes(wrong)})
+            assert scratch.digest() != right
+        scratch.update({key: record})
 
 
 def test_deleted_records_are_removed_from_the_digest() -> None:

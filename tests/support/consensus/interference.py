@@ -41,7 +41,7 @@ from dwcp.wire.members.peer import (
     encode_message,
     vote_signing_bytes,
 )
-from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint, StateChunk, StateNode
+from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint, StateChunk
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import Alarm, MessageRefused, Order, Ready, Received
 from dwcp_replica.consensus.replica import EngineStatus, Replica
@@ -141,8 +141,9 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
     if isinstance(changed, StateChunk) and isinstance(message, StateChunk):
         return (
             (changed.index, changed.state) == (message.index, message.state)
-            and some_of(*(tuple(map(content, one.nodes)) for one in (changed, message)))
-            and some_of(changed.values, message.values)
+            and changed.root in (b"", message.root)
+            and some_of(changed.pages, message.pages)
+            and some_of(changed.ranges, message.ranges)
         )
     if isinstance(changed, Records | EpochBound) and isinstance(message, Records | EpochBound):
         genuine = {one.record.hash() for one in message.records}
@@ -152,12 +153,6 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
         part = tuple(map(unsigned, message.other[: len(shown)]))
         return changed.first == message.first and shown == part
     return meaning(changed) == meaning(message)
-
-
-def content(node: StateNode) -> tuple[object, ...]:
-    """What a node's hash covers. A value may be omitted and requested separately."""
-    pairs = sorted((record.key, record.hash) for record in node.records)
-    return (node.place, node.children, tuple(pairs))
 
 
 def some_of(parts: tuple[object, ...], genuine: tuple[object, ...]) -> bool:

@@ -10,6 +10,12 @@ import pytest
 
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.store.records import View
+
+
+def read(view: View) -> dict[bytes, bytes]:
+    """All records of a view."""
+    return {key: value for one in view.table().ranges for key, value in view.records_in(one)}
 
 
 def written(directory: StateDirectory, start: int, stop: int) -> bytes:
@@ -48,7 +54,7 @@ def check_full_disk() -> None:
     assert directory.records.get(b"big1999") == bytes(1000), "reading goes on"
     assert directory.records.get(b"k000099") == b"v99"
     view = directory.records.view()
-    assert view.get(b"big0") is None
+    assert b"big0" not in read(view)
     view.close()
     resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
     assert directory.records.commit()

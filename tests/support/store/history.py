@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "a77cd4d2cea52faac53d1513d590f0ecad6c23393dd76f11640b4bd76fc455bf"
+GOLDEN = "2dccaca97a1986e263bce103a221bd65d43e391ae01af0b4ceb7d5e211e09a0b"
 """The digest of the state after `scenario`."""
 
 

@@ -1,20 +1,21 @@
 """Messages that transfer the state at a stable checkpoint to a replica that lacks it.
 
-The state is a hash trie, so the receiver can verify each part by itself.
+The state's digest is the root of a Merkle tree, so the receiver can verify each part by itself. The
+root has the hashes of pages, a page has ranges of keys, and a range's listing has the hashes of its
+records.
 """
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from dwcp.wire.chain import Certificate, Index
 from dwcp.wire.signing import Count, Hash
 
-Place = Annotated[bytes, Meta(max_length=64)]
-"""A node of the state's trie, named by its path from the root (hexadecimal digits)."""
-RecordKey = Annotated[bytes, Meta(min_length=1, max_length=512)]
+KNOWN_BYTES_MAX: Final = 16 * 1024
+"""The size of a listing with 512 records, which is the most that a checkpoint's range has."""
 
 
 class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoint"):
@@ -34,45 +35,62 @@ class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpo
     body: bytes
 
 
+class StateRange(Struct, frozen=True, array_like=True, gc=False):
+    """The records with keys in [low, high). None means no upper limit.
+
+    `listing` is the hash of the records' sorted hashes.
+    """
+
+    low: bytes
+    high: bytes | None
+    count: Count
+    size_bytes: Count
+    listing: Hash
+
+
+class WantedRange(Struct, frozen=True, array_like=True):
+    """A range by its number. `known` has the hashes of records that need not be sent."""
+
+    number: Count
+    known: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]
+
+
 class FetchState(Struct, frozen=True, array_like=True, tag="fetch-state"):
-    """Ask for parts of the state at a checkpoint: nodes by place, and long values by key."""
+    """Ask for parts of the state at a checkpoint: the root, pages by number, and ranges."""
 
     index: Index
     state: Hash
-    places: Annotated[tuple[Place, ...], Meta(max_length=1024)]
-    keys: Annotated[tuple[RecordKey, ...], Meta(max_length=1024)] = ()
+    root: bool
+    pages: Annotated[tuple[Count, ...], Meta(max_length=128)] = ()
+    ranges: Annotated[tuple[WantedRange, ...], Meta(max_length=128)] = ()
 
 
-class StateRecord(Struct, frozen=True, array_like=True):
-    """A record in a leaf. Long values are left out, and the receiver asks for them separately."""
+class StatePage(Struct, frozen=True, array_like=True):
+    """Consecutive ranges, which share a hash in the root."""
 
-    key: RecordKey
-    hash: Hash
-    value: bytes | None
-
-
-class StateNode(Struct, frozen=True, array_like=True):
-    """A node of the trie: either 16 hashes of children (zeros: no child), or a leaf's records."""
-
-    place: Place
-    children: Annotated[tuple[Hash, ...], Meta(max_length=16)]
-    records: Annotated[tuple[StateRecord, ...], Meta(max_length=16)]
+    number: Count
+    ranges: Annotated[tuple[StateRange, ...], Meta(max_length=32)]
 
 
-class StateValue(Struct, frozen=True, array_like=True):
-    """The value of a record, requested by its key."""
+class RangeRecords(Struct, frozen=True, array_like=True):
+    """A range's listing, and in its order the keys and values that the receiver does not know."""
 
-    key: RecordKey
-    value: bytes
+    number: Count
+    listing: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]
+    records: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=512)]
 
 
 class StateChunk(Struct, frozen=True, array_like=True, tag="state-chunk"):
-    """Parts of the state at a checkpoint. The state's digest proves each of them."""
+    """Parts of the state at a checkpoint. The state's digest proves each of them.
+
+    `root` is empty if it was not asked for.
+    """
 
     index: Index
     state: Hash
-    nodes: Annotated[tuple[StateNode, ...], Meta(max_length=1024)]
-    values: Annotated[tuple[StateValue, ...], Meta(max_length=1024)] = ()
+    root: bytes
+    pages: Annotated[tuple[StatePage, ...], Meta(max_length=128)] = ()
+    ranges: Annotated[tuple[RangeRecords, ...], Meta(max_length=128)] = ()
 
 
 StateMessage = FetchCheckpoint | StableCheckpoint | FetchState | StateChunk

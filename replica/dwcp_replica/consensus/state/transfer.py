@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dwcp.wire.members.peer import Certificate
-from dwcp.wire.members.state import StateChunk
+from dwcp.wire.members.state import StateChunk, StatePage, StateRange
+from dwcp_replica.consensus.state_ranges import page_span
 
 SAVE_BYTES: Final = 4 * 1024 * 1024
 """After this many written bytes, the progress is saved."""
@@ -18,8 +19,9 @@ class PartsRequest:
     """The parts that one member was asked for, each with its expected hash, and when."""
 
     since_ms: int
-    places: Mapping[bytes, bytes]
-    keys: Mapping[bytes, bytes]
+    root: bool
+    pages: Mapping[int, bytes]
+    ranges: Mapping[int, StateRange]
 
 
 class StateTransfer:
@@ -27,9 +29,9 @@ class StateTransfer:
 
     Invariants:
 
-    - Each part that is known to be missing is either in `places` or `keys`, or in one request in
-      `asked`. A member that stays silent or lies therefore cannot make a part disappear.
-    - Each expected hash comes from a verified parent node. The root has none, and is checked
+    - Each part that is known to be missing is either in `root`, `pages` or `ranges`, or in one
+      request in `asked`. A member that stays silent or lies cannot make a part disappear.
+    - Each expected hash comes from a verified parent. The root has none, and is checked
       against the digest in the certificate.
     - A member has at most one open request.
     """
@@ -39,10 +41,12 @@ class StateTransfer:
         self.index = certificate.header.index
         self.walking = False
         """True while parts are fetched: the shell has stopped executing, and some are missing."""
-        self.places: dict[bytes, bytes] = {}
-        """The nodes that nobody is being asked for, with their hashes."""
-        self.keys: dict[bytes, bytes] = {}
-        """The long values that nobody is being asked for, with their hashes."""
+        self.root = False
+        """True if the root is missing, and nobody is being asked for it."""
+        self.pages: dict[int, bytes] = {}
+        """The hashes of the pages that nobody is being asked for, by number."""
+        self.ranges: dict[int, StateRange] = {}
+        """The ranges that nobody is being asked for, by number."""
         self.asked: dict[int, PartsRequest] = {}
         self.liars = set(liars)
         """The members that sent an invalid part."""
@@ -50,53 +54,62 @@ class StateTransfer:
         self._unsaved_bytes = 0
 
     @property
+    def unasked(self) -> int:
+        """The number of missing parts that nobody is being asked for."""
+        return self.root + len(self.pages) + len(self.ranges)
+
+    @property
     def left(self) -> int:
         """The number of parts that are known to be missing."""
-        asked = sum(len(request.places) + len(request.keys) for request in self.asked.values())
-        return len(self.places) + len(self.keys) + asked
+        asked = sum(one.root + len(one.pages) + len(one.ranges) for one in self.asked.values())
+        return self.unasked + asked
 
     def begin_walk(self) -> None:
-        """Begin with the root of the trie."""
-        self.walking = True
-        self.places = {b"": b""}
+        """Begin with the root."""
+        self.walking = self.root = True
 
     def end_walk(self) -> None:
         """Note that the state is complete."""
         self.walking = False
 
-    def want_node(self, place: bytes, hash_: bytes) -> None:
-        """Note a node that differs from this replica's."""
-        self.places[place] = hash_
+    def want_page(self, number: int, hash_: bytes) -> None:
+        """Note a page that differs from this replica's."""
+        self.pages[number] = hash_
 
-    def want_value(self, key: bytes, hash_: bytes) -> None:
-        """Note a value that was too long to come with its leaf."""
-        self.keys[key] = hash_
+    def want_ranges(self, page: StatePage, mine: Iterable[StateRange]) -> None:
+        """Note the ranges of a page that differ from this replica's."""
+        pairs = enumerate(zip(page.ranges, mine, strict=True), page_span(page.number).start)
+        self.ranges.update({number: wanted for number, (wanted, own) in pairs if wanted != own})
 
     def ask(self, member: int, count: int, now_ms: int) -> PartsRequest:
         """Assign up to `count` parts to a member.
 
-        The latest go first, which keeps the list short.
+        Ranges go first, which keeps their list short. A member gets at most one page, because
+        aligning a page can mean reading all its records.
         """
         assert member not in self.asked, "one request for each member"
-        keys = dict(self.keys.popitem() for _ in range(min(count, len(self.keys))))
-        room = min(count - len(keys), len(self.places))
-        places = dict(self.places.popitem() for _ in range(room))
-        request = self.asked[member] = PartsRequest(now_ms, places, keys)
+        ranges = dict(self.ranges.popitem() for _ in range(min(count, len(self.ranges))))
+        pages = dict([self.pages.popitem()] if self.pages and len(ranges) < count else [])
+        request = self.asked[member] = PartsRequest(now_ms, self.root, pages, ranges)
+        self.root = False
         return request
 
     def cancel(self, member: int) -> None:
         """End a member's request without an answer, so that others are asked for its parts."""
         request = self.asked.pop(member)
-        self.places.update(request.places)
-        self.keys.update(request.keys)
+        self.root |= request.root
+        self.pages.update(request.pages)
+        self.ranges.update(request.ranges)
 
     def complete(self, member: int, answer: StateChunk) -> None:
         """End a member's request with a verified answer. Parts that it left out are asked again."""
         self.cancel(member)
-        for node in answer.nodes:
-            del self.places[node.place]
-        for value in answer.values:
-            del self.keys[value.key]
+        if answer.root:
+            self.root = False
+        for page in answer.pages:
+            del self.pages[page.number]
+        for part in answer.ranges:
+            del self.ranges[part.number]
 
     def exclude(self, member: int) -> None:
         """Note that a member sent an invalid part."""

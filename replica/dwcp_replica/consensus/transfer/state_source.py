@@ -6,24 +6,25 @@ from typing import Final
 
 from dwcp.wire.members.state import (
     FetchState,
+    RangeRecords,
     StableCheckpoint,
     StateChunk,
-    StateNode,
-    StateRecord,
-    StateValue,
+    StatePage,
+    WantedRange,
 )
+from dwcp.wire.signing import HASH_BYTES
 from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.trie import child_hashes, entries_of, is_leaf, is_place
+from dwcp_replica.consensus.state_ranges import hashes_in, listing_hash, page_span, record_hash
+from dwcp_replica.consensus.state_tree import RangeReader
 
-PARTS_AT_ONCE: Final = 128
-"""The maximum number of nodes and values in one request."""
+PARTS_AT_ONCE: Final = 32
+"""The maximum number of pages and ranges in one request."""
 CHUNK_BYTES: Final = 1024 * 1024
-"""After an answer has reached this size, nothing is added to it."""
-INLINE_BYTES_MAX: Final = 64 * 1024
-"""Longer values are requested separately, so that a leaf always fits into a message."""
-PAGE_BYTES: Final = 8192
-PAGE_COST_BYTES: Final = 512
-"""Reading a page of a value that is then left out counts as sending this many bytes."""
+"""After an answer has reached this cost, nothing is added to it."""
+READ_PER_SENT_BYTE: Final = 8
+"""Reading this much of a range's size counts as sending one byte."""
+RANGE_BYTES: Final = 64
+"""The size of a range in a page, without its bounds."""
 
 
 def show_checkpoint(core: Core, to: int) -> None:
@@ -42,52 +43,52 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
         return
     if not core.execution.state.holds(index):
         return
-    # The places come from a peer, and must not reach the trie unless they are well formed.
-    if not all(map(is_place, message.places)):
+    state = core.execution.state.shown(index)
+    count = len(state.table().ranges)
+    numbers = [page_span(number).start for number in message.pages]
+    if any(number >= count for number in (*numbers, *(one.number for one in message.ranges))):
         core.out.refuse(sender, message, "place")
         return
     # Reading the state costs more than asking for it. A peer that has used up its allowance is
     # turned away before the work is done, or it could keep this member's disk busy.
     if not core.afford(sender, 0):
         return
-    chunk, size = build_chunk(core, message)
-    if (chunk.nodes or chunk.values) and core.afford(sender, size):
+    chunk, size = build_chunk(state, message)
+    if core.afford(sender, size) and (chunk.root or chunk.pages or chunk.ranges):
         core.out.send(sender, chunk)
 
 
-def build_chunk(core: Core, message: FetchState) -> tuple[StateChunk, int]:
+def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, int]:
     """Collect an answer. Also returns what it costs, in bytes."""
-    index, size = message.index, 0
-    nodes: list[StateNode] = []
-    values: list[StateValue] = []
-    for key in message.keys[:PARTS_AT_ONCE]:
-        value = core.execution.state.shown_value(index, key) if size < CHUNK_BYTES else None
-        if value is not None:
-            values.append(StateValue(key, value))
-            size += len(key) + len(value)
-    for place in message.places[:PARTS_AT_ONCE]:
-        node = core.execution.state.shown_node(index, place)
-        if node is not None and size < CHUNK_BYTES:
-            shown, left_out_pages = shown_node(core, index, place, node)
-            nodes.append(shown)
-            # Values that are read and left out count too. A liar could otherwise ask for leaves
-            # with long values, which cost much to read and little to send.
-            size += left_out_pages * PAGE_COST_BYTES
-            size += 512 + sum(len(r.key) + len(r.value or b"") + 40 for r in shown.records)
-    return StateChunk(index, message.state, tuple(nodes), tuple(values)), size
+    table = state.table()
+    root = table.root if message.root else b""
+    size = len(root)
+    pages: list[StatePage] = []
+    parts: list[RangeRecords] = []
+    for number in message.pages[:PARTS_AT_ONCE]:
+        if size < CHUNK_BYTES:
+            ranges = tuple(table.ranges[page_span(number)])
+            pages.append(StatePage(number, ranges))
+            size += sum(RANGE_BYTES + len(one.low) + len(one.high or b"") for one in ranges)
+    for wanted in message.ranges[:PARTS_AT_ONCE]:
+        if size >= CHUNK_BYTES:
+            break
+        # Records that are read and left out count too. A liar could otherwise claim to know most of
+        # a range, which costs much to read and little to send.
+        size += HASH_BYTES + table.ranges[wanted.number].size_bytes // READ_PER_SENT_BYTE
+        if (part := range_records(state, wanted)) is not None:
+            parts.append(part)
+            size += len(part.listing) + sum(len(key) + len(value) for key, value in part.records)
+    return StateChunk(message.index, message.state, root, tuple(pages), tuple(parts)), size
 
 
-def shown_node(core: Core, index: int, place: bytes, node: bytes) -> tuple[StateNode, int]:
-    """Convert a node into a message. Also returns how many pages were read but left out."""
-    if not is_leaf(node):
-        return StateNode(place, child_hashes(node), ()), 0
-    records: list[StateRecord] = []
-    room, left_out_pages = CHUNK_BYTES, 0
-    for entry in entries_of(node):
-        value = core.execution.state.shown_value(index, entry.key)
-        if value is not None and (len(value) > INLINE_BYTES_MAX or len(value) > room):
-            left_out_pages += len(value) // PAGE_BYTES
-            value = None
-        room -= len(value or b"")
-        records.append(StateRecord(entry.key, entry.hash, value))
-    return StateNode(place, (), tuple(records)), left_out_pages
+def range_records(state: RangeReader, wanted: WantedRange) -> RangeRecords | None:
+    """The records of a range that the peer lacks, or None if this member's disk damaged them."""
+    range_ = state.table().ranges[wanted.number]
+    by_hash = {record_hash(*record): record for record in state.records_in(range_)}
+    hashes, known = sorted(by_hash), set(hashes_in(wanted.known))
+    listing = b"".join(hashes)
+    if listing_hash(listing) != range_.listing:
+        return None
+    records = tuple(by_hash[hash_] for hash_ in hashes if hash_ not in known)
+    return RangeRecords(wanted.number, listing, records)

@@ -2,12 +2,15 @@
 
 A replica needs this if its own state is lost, or if the others have already deleted the entries
 that it lacks. It starts with one certificate: a quorum signed the digest of the state at an index.
-This digest is the root of a trie (consensus/trie.py). Each node can therefore be checked
+This digest is the root of a Merkle tree (consensus/state_ranges.py). Each part can be checked
 against its parent, from any sender. Parts that equal the replica's own state are not fetched.
 
     begin (certificate) --> the shell stops executing: TransferBegun --> walk down from the root
-      ask several members at once for nodes and long values; write records as leaves arrive
+      ask several members at once for pages and ranges; write records as they arrive
       the root is the certified one: `transferred` --> the shell: Restored --> execute again
+
+A page gives this replica's ranges the certified bounds. With a request for a range, the replica
+sends its own listing, and gets only the records that it lacks.
 
 The state is changed in place. After a crash, the replica starts again at the root and skips
 everything that it has already written. During the transfer, the state cannot be read, and no
@@ -24,7 +27,15 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.members.peer import Certificate
-from dwcp.wire.members.state import FetchCheckpoint, FetchState, StateChunk, StateNode
+from dwcp.wire.members.state import (
+    KNOWN_BYTES_MAX,
+    FetchCheckpoint,
+    FetchState,
+    RangeRecords,
+    StateChunk,
+    StateRange,
+    WantedRange,
+)
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -37,21 +48,16 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence
 from dwcp_replica.consensus.state.transfer import PartsRequest, StateTransfer
-from dwcp_replica.consensus.state_tree import below
-from dwcp_replica.consensus.transfer.state_source import PARTS_AT_ONCE
-from dwcp_replica.consensus.trie import (
-    ABSENT,
-    EMPTY,
-    FANOUT,
-    child_place,
-    inner_hash,
-    is_below,
-    leaf_hash,
-    node_hash,
-    path_of,
+from dwcp_replica.consensus.state_ranges import (
+    hashes_in,
+    listing_hash,
+    page_hash,
+    range_hash,
+    record_hash,
     state_digest,
-    value_hash,
 )
+from dwcp_replica.consensus.state_tree import RangeReader, StateTree
+from dwcp_replica.consensus.transfer.state_source import PARTS_AT_ONCE, RANGE_BYTES
 
 ASK_AGAIN_MS: Final = 1000
 
@@ -120,8 +126,7 @@ def on_begun(core: Core, index: int) -> None:
     # still mix with the execution of entries.
     if transfer is None or transfer.index != index or transfer.walking:
         return
-    root = node_hash(core.execution.state.node(b"") or EMPTY)
-    if state_digest(root) == transfer.certificate.state:
+    if core.execution.state.own().table().digest == transfer.certificate.state:
         finish(core, transfer)
         return
     transfer.begin_walk()
@@ -143,8 +148,7 @@ def fetch_missing(core: Core) -> None:
             transfer.cancel(member)
     idle = [member for member in sources(core, transfer) if member not in transfer.asked]
     for left, member in zip(range(len(idle), 0, -1), idle, strict=True):
-        wanted = len(transfer.places) + len(transfer.keys)
-        if wanted:
+        if wanted := transfer.unasked:
             ask(core, transfer, member, min(PARTS_AT_ONCE, -(-wanted // left)))
 
 
@@ -152,8 +156,8 @@ def sources(core: Core, transfer: StateTransfer) -> list[int]:
     """The members that may have the state. Those that lied are used only if there are no others."""
     statuses = {**core.peers.statuses, **core.peers.outsiders}
     ahead = [m for m, status in sorted(statuses.items()) if status.final >= transfer.index]
-    known = ahead or [m for m in range(core.n) if m != core.me]
-    honest = [m for m in known if m not in transfer.liars] or known
+    possible = ahead or [m for m in range(core.n) if m != core.me]
+    honest = [m for m in possible if m not in transfer.liars] or possible
     first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(1, len(honest))  # none if it is alone
     return [*honest[first:], *honest[:first]]
 
@@ -161,8 +165,14 @@ def sources(core: Core, transfer: StateTransfer) -> list[int]:
 def ask(core: Core, transfer: StateTransfer, member: int, count: int) -> None:
     """Ask a member for up to `count` parts."""
     request = transfer.ask(member, count, core.now_ms)
-    index, state = transfer.index, transfer.certificate.state
-    core.out.send(member, FetchState(index, state, tuple(request.places), tuple(request.keys)))
+    index, state, own = transfer.index, transfer.certificate.state, core.execution.state.own()
+    ranges = tuple(WantedRange(number, known(own, one)) for number, one in request.ranges.items())
+    core.out.send(member, FetchState(index, state, request.root, tuple(request.pages), ranges))
+
+
+def known(own: RangeReader, range_: StateRange) -> bytes:
+    """The hashes of this replica's records in a range, as many as fit into a request."""
+    return own.listing(range_)[:KNOWN_BYTES_MAX]
 
 
 # --- taking -------------------------------------------------------------------------------------
@@ -180,7 +190,7 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
         return core.out.refuse(sender, message, "checkpoint")
     asked = transfer.asked[sender]
     # The whole answer is checked before anything is written, because the state is changed in place.
-    reason = fault(transfer, asked, message)
+    reason = fault(core.execution.state.own(), transfer, asked, message)
     if reason is not None:
         transfer.cancel(sender)
         # perhaps only late: another member may have been asked in the meantime
@@ -191,7 +201,7 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
         core.out.emit(SourceLied(sender, transfer.index))
         core.out.refuse(sender, message, reason)
         return fetch_missing(core)
-    size_bytes = take(core, transfer, message)
+    size_bytes = take(core.execution.state, transfer, asked, message)
     transfer.complete(sender, message)
     if transfer.count_received(size_bytes):
         core.execution.state.save()
@@ -201,116 +211,79 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     return finish(core, transfer)
 
 
-def fault(transfer: StateTransfer, asked: PartsRequest, message: StateChunk) -> str | None:
+def fault(
+    own: RangeReader, transfer: StateTransfer, asked: PartsRequest, message: StateChunk
+) -> str | None:
     """Check an answer. Returns None if all parts are valid."""
     # An empty answer would end the request without progress, and its sender be asked again at once.
-    if not (message.nodes or message.values):
+    if not (message.root or message.pages or message.ranges):
         return "empty"
-    parts = [node.place for node in message.nodes], [value.key for value in message.values]
+    pages, ranges = [one.number for one in message.pages], [one.number for one in message.ranges]
     # Each part is crossed off the request once, so it may appear only once.
-    if any(len(set(some)) != len(some) for some in parts):
+    if any(len(set(some)) != len(some) for some in (pages, ranges)):
         return "twice"
-    for node in message.nodes:
-        wanted = asked.places.get(node.place)
-        if wanted is None:
-            return "not-asked"
-        actual = shown_hash(node)
-        if actual is None:
-            return "node"
-        # The root must match the certified digest, and every other node the hash in its parent.
-        # This chain is all that keeps a lying source from changing the state. The root has no
-        # parent, so its `wanted` is empty.
-        if wanted != actual and (wanted or state_digest(actual) != transfer.certificate.state):
+    is_asked = set(pages) <= asked.pages.keys() and set(ranges) <= asked.ranges.keys()
+    if not is_asked or (message.root and not asked.root):
+        return "not-asked"
+    # The root must match the certified digest, and every other part the hash in its parent. This
+    # chain is all that keeps a lying source from changing the state.
+    if message.root and state_digest(message.root) != transfer.certificate.state:
+        return "node-hash"
+    for page in message.pages:
+        if page_hash(map(range_hash, page.ranges)) != asked.pages[page.number]:
             return "node-hash"
-    for value in message.values:
-        wanted = asked.keys.get(value.key)
-        if wanted is None:
-            return "not-asked"
-        # A long value arrives apart from its leaf, and must match the hash that the leaf named.
-        if value_hash(value.value) != wanted:
+    for part in message.ranges:
+        range_ = asked.ranges[part.number]
+        if listing_hash(part.listing) != range_.listing:
+            return "node-hash"
+        if not has_missing_records(part, known(own, range_)):
             return "value-hash"
     return None
 
 
-def shown_hash(node: StateNode) -> bytes | None:
-    """Compute the hash of a received node, or return None if it is not a valid node."""
-    if node.children:
-        # The hash of an inner node covers only its children, so records beside them would be
-        # unchecked.
-        if len(node.children) != FANOUT or node.records:
-            return None
-        return inner_hash(node.children)
-    # The leaf's hash covers the hashes of the values, not the values. Without this check, a liar
-    # could send a genuine leaf with other values in it.
-    if any(r.value is not None and value_hash(r.value) != r.hash for r in node.records):
-        return None
-    pairs = [(path_of(record.key), record.hash) for record in node.records]
-    if any(not is_below(path, node.place) for path, _ in pairs):
-        return None
-    return leaf_hash(sorted(pairs))
+def has_missing_records(part: RangeRecords, known_hashes: bytes) -> bool:
+    """True if the records are exactly those of the listing that this replica does not know.
 
-
-def take(core: Core, transfer: StateTransfer, message: StateChunk) -> int:
-    """Write the records of a checked answer, and note further missing parts. Returns its size."""
-    changes: dict[bytes, bytes | None] = {}
-    size = 0
-    for value in message.values:
-        changes[value.key] = value.value
-        size += len(value.key) + len(value.value)
-    for node in message.nodes:
-        if node.children:
-            descend(core, transfer, node, changes)
-            size += FANOUT * 32
-        else:
-            size += take_leaf(core, transfer, node, changes)
-    core.execution.state.write(changes)
-    return size
-
-
-def descend(
-    core: Core, transfer: StateTransfer, node: StateNode, changes: dict[bytes, bytes | None]
-) -> None:
-    """Note the children that differ from this replica's.
-
-    Records that should not exist are removed.
+    A record's hash covers its key, so no record can be outside the range or appear twice.
     """
-    for nibble, hash_ in enumerate(node.children):
-        place = child_place(node.place, nibble)
-        mine = core.execution.state.node(place)
-        # The old state may have records that were deleted since. If they stayed, this replica would
-        # bring them back, and its digest would differ from the certified one.
-        if hash_ == ABSENT:
-            changes.update(
-                dict.fromkeys((entry.key for entry in below(core.execution.state, place)), None)
-            )
-        elif mine is None or node_hash(mine) != hash_:
-            transfer.want_node(place, hash_)
+    mine = set(hashes_in(known_hashes))
+    missing = [hash_ for hash_ in hashes_in(part.listing) if hash_ not in mine]
+    return [record_hash(key, value) for key, value in part.records] == missing
 
 
-def take_leaf(
-    core: Core, transfer: StateTransfer, node: StateNode, changes: dict[bytes, bytes | None]
+def take(
+    state: StateTree, transfer: StateTransfer, asked: PartsRequest, message: StateChunk
 ) -> int:
-    """Replace the records below a place by those of a leaf. Returns the size of the leaf."""
-    mine = {entry.key: entry.hash for entry in below(core.execution.state, node.place)}
-    size = 0
-    for record in node.records:
-        size += 32 + len(record.key) + len(record.value or b"")
-        if mine.pop(record.key, None) == record.hash:
-            continue
-        if record.value is None:
-            sometimes("a long value of the state was fetched by itself")
-            transfer.want_value(record.key, record.hash)
-        else:
-            changes[record.key] = record.value
-    # Records that the leaf does not list were deleted while this replica was behind.
-    changes.update(dict.fromkeys(mine, None))
+    """Write the records of a checked answer, and note further missing parts. Returns its size."""
+    size = len(message.root)
+    if message.root:
+        mine = dict(enumerate(hashes_in(state.own().table().root)))
+        for number, hash_ in reversed(list(enumerate(hashes_in(message.root)))):
+            if mine.get(number) != hash_:  # the first page is asked for first
+                transfer.want_page(number, hash_)
+    for page in message.pages:
+        transfer.want_ranges(page, state.align(page.ranges))
+        size += sum(RANGE_BYTES + len(one.low) for one in page.ranges)
+    for part in message.ranges:
+        state.write(dict(part.records))
+        remove_deleted(state, asked.ranges[part.number], part.listing)
+        size += len(part.listing) + sum(len(key) + len(value) for key, value in part.records)
     return size
+
+
+def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None:
+    """Remove the records that the listing lacks: they were deleted while this replica was away."""
+    own = state.own()
+    if own.listing(range_) != listing:
+        sometimes("a state transfer removed records")
+        listed, records = set(hashes_in(listing)), own.records_in(range_)
+        state.write({key: None for key, value in records if record_hash(key, value) not in listed})
 
 
 def finish(core: Core, transfer: StateTransfer) -> None:
     """Nothing is missing, so the state must be the certified one."""
-    root = node_hash(core.execution.state.node(b"") or EMPTY)
-    assert state_digest(root) == transfer.certificate.state, "all parts are here, the state is not"
+    digest = core.execution.state.own().table().digest
+    assert digest == transfer.certificate.state, "all parts are here, the state is not"
     transfer.end_walk()
     core.out.end_transfer()
 

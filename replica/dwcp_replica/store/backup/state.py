@@ -1,7 +1,7 @@
 """Writes and restores backups of the replicated state. Every part is verified when it is restored.
 
 dwcp/wire/backup.py describes the format, and why a backup need not be trusted. To write one, the
-state is read from a view of the last saved checkpoint, node by node, so that only one part is in
+state is read from a view of the last saved checkpoint, range by range, so that only one part is in
 memory at a time.
 
 A restored state belongs to a new cluster. It is as it was after the last final entry, except:
@@ -43,17 +43,18 @@ from dwcp.wire.records import EpochRecord, Origin, check_genesis, is_complete, s
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.consensus.trie import ABSENT, child_hashes, child_place, entries_of, is_leaf
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import FAILED, OverruledError
 from dwcp_replica.store.machine import StateMachine
 from dwcp_replica.store.modes import MODES
-from dwcp_replica.store.records import StateRecords, Target, View
+from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
 
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
+REBALANCE_EVERY: Final = 100
+"""A restore makes no checkpoints, so it splits the digest's ranges after this many entries."""
 AHEAD_ENTRIES_MAX: Final = 1024
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """How far a restore looks ahead for reports that an operation has failed (failed_steps.py)."""
@@ -72,15 +73,7 @@ class ViewLostError(Exception):
 def full_parts(head: BackupHead, outline: Outline, view: View | None) -> Iterator[BackupPart]:
     """Generate the parts of a backup. Raises ViewLostError."""
     yield head
-    pairs: list[tuple[bytes, bytes]] = []
-    size = 0
-    for key, value in _walk(view, b"") if view is not None else ():
-        pairs.append((key, value))
-        size += len(key) + len(value)
-        if size >= PART_BYTES:
-            yield BackupRecords(tuple(pairs))
-            pairs, size = [], 0
-    yield BackupRecords(tuple(pairs))
+    yield from (BackupRecords(()),) if view is None else _record_parts(view)
     for entry in outline.entries:
         yield BackupEntries((entry,))
     yield BackupEnd(outline.certificate)
@@ -103,20 +96,22 @@ def incremental_parts(
     yield BackupEnd(outline.certificate if outline.entries else outline.checkpoint)
 
 
-def _walk(view: View, place: bytes) -> Iterator[tuple[bytes, bytes]]:
-    node = view.node(place)
-    if node is None:
-        raise ViewLostError
-    if is_leaf(node):
-        for entry in entries_of(node):
-            value = view.get(entry.key)
-            if value is None:
-                raise ViewLostError
-            yield entry.key, value
-        return
-    for nibble, hash_ in enumerate(child_hashes(node)):
-        if hash_ != ABSENT:
-            yield from _walk(view, child_place(place, nibble))
+def _record_parts(view: View) -> Iterator[BackupRecords]:
+    pairs: list[tuple[bytes, bytes]] = []
+    bounds: list[bytes] = []
+    size = 0
+    for range_ in view.table().ranges:
+        if not view.is_open:
+            raise ViewLostError
+        records = list(view.records_in(range_))
+        pairs += records
+        if range_.low:
+            bounds.append(range_.low)
+        size += len(range_.low) + sum(len(key) + len(value) for key, value in records)
+        if size >= PART_BYTES:
+            yield BackupRecords(tuple(pairs), tuple(bounds))
+            pairs, bounds, size = [], [], 0
+    yield BackupRecords(tuple(pairs), tuple(bounds))
 
 
 # --- restoring ------------------------------------------------------------------------------------
@@ -162,6 +157,8 @@ class Importer:
         self._ahead: deque[Entry] = deque()
         self._ahead_bytes = 0
         self._unsaved_bytes = 0
+        self._highest = b""
+        """The highest key or bound so far."""
         self.origin: Origin | None = None
         self.count = 0
         self.used_bytes = 0
@@ -219,8 +216,8 @@ class Importer:
         match part:
             case BackupHead():
                 self._begin(part)
-            case BackupRecords(pairs):
-                self._take_records(pairs)
+            case BackupRecords(pairs, bounds):
+                self._take_records(pairs, bounds)
             case BackupEntries(entries):
                 for entry in entries:
                     self._queue(entry)
@@ -324,15 +321,27 @@ class Importer:
             if not commit():
                 raise OSError(errno.ENOSPC, "no room on the disk for the backup's state")
 
-    def _take_records(self, pairs: tuple[tuple[bytes, bytes], ...]) -> None:
+    def _take_records(
+        self, pairs: tuple[tuple[bytes, bytes], ...], bounds: tuple[bytes, ...]
+    ) -> None:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
+        for bound in bounds:
+            # A cut below existing records reads them, and a forged backup could repeat that.
+            if bound <= self._highest or len(bound) > KEY_BYTES_MAX:
+                raise BackupFaultError("the backup's state is not the one that was certified")
+            self._records.ranges().cut(bound)
+            self._highest = bound
         for key, value in pairs:
+            if not 0 < len(key) <= KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+                raise BackupFaultError("the backup has a record of an invalid size")
+            self._highest = max(self._highest, key)
             if self._records.get(key) is not None:  # the digest would not show the padding
                 raise BackupFaultError("the backup has a record twice")
             self._records.set(key, value)
         self.count += len(pairs)
-        self._save_some(sum(len(key) + len(value) for key, value in pairs), self._records.commit)
+        size_bytes = sum(map(len, bounds)) + sum(len(key) + len(value) for key, value in pairs)
+        self._save_some(size_bytes, self._records.commit)
 
     def _checked_store(self) -> Store:
         """Return the state at the checkpoint, after checking that it is complete and certified."""
@@ -418,6 +427,9 @@ class Importer:
         except OverruledError as error:
             raise BackupFaultError(f"{error}: use the version that made the backup") from None
         self.documents.log(store.key_store.take_documents())
+        if header.index % REBALANCE_EVERY == 0:
+            store.digest()  # this also writes everything to the records that was still in memory
+            self._records.ranges().rebalance()
         self._save_some(len(entry.body) + HEADER_BYTES, store.commit)
 
     def prove(self, end: BackupEnd) -> None:
@@ -461,6 +473,7 @@ class Importer:
             self._records.remove(key)
         self._records.remove(FAILED)
         self._records.remove(MODES)
+        self._records.ranges().rebalance()
         state = self._rewrite(ZERO_HASH)
         self.origin = Origin(
             self._chain.genesis.hash(),
@@ -518,6 +531,6 @@ class _WithoutTarget:
         self.commit = records.commit
         self.write = records.write
         self.view = records.view
-        self.node = records.node
+        self.ranges = records.ranges
         self.target: Target | None = None
         self.is_writing = False

@@ -1,7 +1,7 @@
 """Stores the encoded events of the key space by their position: (revision, place in it).
 
-Each record costs a path in the digest's trie and a write to LMDB. Together they take about as long
-as the rest of a put. So one record holds the first event of each of 32
+Each record costs a hash in the digest and a write to LMDB, which is a large part of a put's cost.
+So one record holds the first event of each of 32
 consecutive revisions. This record is a *block*:
 
     33 offsets of 2 bytes | the events, one after the other

@@ -55,15 +55,15 @@ def loses_its_state(talk: Stateful, member: int) -> None:
 def test_a_source_without_the_requested_state_offers_its_newer_checkpoint() -> None:
     talk = refreshed()
     newest = max(talk.checkpoints[0]._views)
-    gone = FetchState(newest - 400, bytes(32), (b"",))
+    gone = FetchState(newest - 400, bytes(32), root=True)
     assert checkpoint_shown(talk, 0, gone) == newest
-    held = FetchState(newest, talk.replicas[0]._manager.past.checkpoints[newest].state, (b"",))
+    held = FetchState(newest, talk.replicas[0]._manager.past.checkpoints[newest].state, root=True)
     assert [type(message) for message in shown(talk, 0, held)] == [StateChunk]
 
 
 def test_a_source_offers_no_checkpoint_older_than_the_requested_one() -> None:
     talk = refreshed()
-    newer = FetchState(max(talk.checkpoints[0]._views) + 4, bytes(32), (b"",))
+    newer = FetchState(max(talk.checkpoints[0]._views) + 4, bytes(32), root=True)
     assert shown(talk, 0, newer) == []
 
 

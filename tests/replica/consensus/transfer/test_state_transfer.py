@@ -7,17 +7,18 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire.members.peer import Entries, PeerMessage, VoteSig
 from dwcp.wire.members.state import (
     FetchState,
+    RangeRecords,
     StableCheckpoint,
     StateChunk,
-    StateNode,
-    StateRecord,
-    StateValue,
+    StatePage,
+    WantedRange,
 )
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest
 from dwcp_replica.consensus.effects import (
     MessageRefused,
     Received,
@@ -25,8 +26,8 @@ from dwcp_replica.consensus.effects import (
     TransferDone,
     TransferStarted,
 )
+from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import state_transfer
-from dwcp_replica.consensus.trie import value_hash
 from dwcp_replica.store.records import MemoryRecords
 from support.consensus.stateful import Stateful, left_behind
 
@@ -100,78 +101,78 @@ def test_sessions_come_with_the_state() -> None:
     assert len(set(talk.digests())) == 1
 
 
-def _first_node(change: Callable[[StateNode], StateNode]) -> Change:
-    def lie(message: PeerMessage) -> PeerMessage:
-        if not isinstance(message, StateChunk) or not message.nodes:
-            return message
-        return msgspec.structs.replace(
-            message, nodes=(change(message.nodes[0]), *message.nodes[1:])
-        )
-
-    return lie
+def _chunks(change: Callable[[StateChunk], StateChunk]) -> Change:
+    return lambda message: change(message) if isinstance(message, StateChunk) else message
 
 
-def _other_value(node: StateNode) -> StateNode:
-    if node.children:
-        return msgspec.structs.replace(node, children=(bytes([7]) * 32, *node.children[1:]))
-    first = node.records[0]
-    changed = StateRecord(first.key, first.hash, b"lie")
-    return msgspec.structs.replace(node, records=(changed, *node.records[1:]))
+def _ranges(change: Callable[[RangeRecords], RangeRecords]) -> Change:
+    return _chunks(lambda chunk: replace(chunk, ranges=tuple(map(change, chunk.ranges))))
 
 
-def _with_its_hash(node: StateNode) -> StateNode:
-    if node.children:
-        return msgspec.structs.replace(node, children=node.children[:15])
-    first = node.records[0]
-    changed = StateRecord(first.key, value_hash(b"lie"), b"lie")
-    return msgspec.structs.replace(node, records=(changed, *node.records[1:]))
+def _pages(change: Callable[[StatePage], StatePage]) -> Change:
+    return _chunks(lambda chunk: replace(chunk, pages=tuple(map(change, chunk.pages))))
 
 
-def _left_out(node: StateNode) -> StateNode:
-    if node.children:
-        return msgspec.structs.replace(node, children=(bytes(32),) * 16)
-    return msgspec.structs.replace(node, records=node.records[1:])
+def _other_values(part: RangeRecords) -> RangeRecords:
+    return replace(part, records=tuple((key, value[:-1] + b"!") for key, value in part.records))
 
 
-def _both_kinds(node: StateNode) -> StateNode:
-    record = StateRecord(b"k", value_hash(b""), b"")
-    children = node.children or (bytes(32),) * 16
-    return msgspec.structs.replace(node, children=children, records=(record,))
+def _with_its_listing(part: RangeRecords) -> RangeRecords:
+    records = ((b"k", b"lie"),)
+    return RangeRecords(part.number, listing_of(records), records)
 
 
-def _nothing(message: PeerMessage) -> PeerMessage:
-    if isinstance(message, StateChunk):
-        return msgspec.structs.replace(message, nodes=(), values=())
-    return message
-
-
-def _twice(message: PeerMessage) -> PeerMessage:
-    if isinstance(message, StateChunk):
-        return msgspec.structs.replace(message, nodes=message.nodes * 2)
-    return message
+def _other_bound(page: StatePage) -> StatePage:
+    return replace(page, ranges=(replace(page.ranges[0], high=b"\x01"), *page.ranges[1:]))
 
 
 LIES = {
-    "twice": _twice,
-    "other value": _first_node(_other_value),
-    "value with its hash": _first_node(_with_its_hash),
-    "left out": _first_node(_left_out),
-    "leaf and inner": _first_node(_both_kinds),
-    "nothing": _nothing,
+    "nothing": _chunks(lambda chunk: StateChunk(chunk.index, chunk.state, b"")),
+    "twice": _chunks(lambda chunk: replace(chunk, ranges=chunk.ranges * 2)),
+    "other root": _chunks(lambda chunk: replace(chunk, root=chunk.root[::-1])),
+    "other bound": _pages(_other_bound),
+    "range left out": _pages(lambda page: replace(page, ranges=page.ranges[1:])),
+    "other value": _ranges(_other_values),
+    "value with its listing": _ranges(_with_its_listing),
+    "record left out": _ranges(lambda part: replace(part, records=part.records[1:])),
+    "record twice": _ranges(lambda part: replace(part, records=part.records + part.records[:1])),
 }
 
 
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
-@pytest.mark.parametrize("liar", [0, 1])
-def test_a_lying_source_is_reported_and_others_are_used(liar: int, lie: Change) -> None:
+def test_a_lying_source_is_reported_and_others_are_used(lie: Change) -> None:
+    """The liar is the first member that gets a chance to tell this lie."""
     talk = left_behind()
-    tapped(talk, liar, lie)
+    liars: list[int] = []
+    receive = talk.receive
+
+    def heard(member: int, source: int, message: PeerMessage) -> None:
+        if not liars and lie(message) != message:
+            liars.append(source)
+        receive(member, source, lie(message) if source in liars else message)
+
+    talk.receive = heard  # type: ignore[method-assign]
     talk.restart(3)
     talk.wait(6000)
     assert len(talk.of(3, TransferDone)) == 1
-    assert {event.member for event in talk.of(3, SourceLied)} == {liar}  # type: ignore[union-attr]
-    assert len(talk.of(3, SourceLied)) == 1, "it is not asked again"
+    assert len(liars) == 1
+    reported = [event.member for event in talk.of(3, SourceLied)]  # type: ignore[union-attr]
+    assert reported == liars, "it is not asked again"
     assert len(set(talk.digests())) == 1
+
+
+def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
+    talk = left_behind(keys=1500)
+    before = len(talk.stores[3].storage.ranges().table().ranges)
+    talk.write(DeleteRangeRequest(b"\0", b"\0"))
+    talk.write(CompactionRequest(talk.stores[0].revision))
+    for number in range(12):
+        talk.put(number, number + 1)
+    talk.restart(3)
+    talk.wait(4000)
+    assert len(talk.of(3, TransferDone)) == 1
+    assert len(set(talk.digests())) == 1
+    assert len(talk.stores[3].storage.ranges().table().ranges) != before
 
 
 def _checkpoint(change: Callable[[StableCheckpoint], StableCheckpoint]) -> Change:
@@ -183,26 +184,26 @@ def _checkpoint(change: Callable[[StableCheckpoint], StableCheckpoint]) -> Chang
 
 def _forged_votes(shown: StableCheckpoint) -> StableCheckpoint:
     votes = tuple(VoteSig(member, bytes(64)) for member in range(4))
-    certificate = msgspec.structs.replace(shown.certificate, votes=votes)
-    return msgspec.structs.replace(shown, certificate=certificate)
+    certificate = replace(shown.certificate, votes=votes)
+    return replace(shown, certificate=certificate)
 
 
 def _other_state(shown: StableCheckpoint) -> StableCheckpoint:
-    certificate = msgspec.structs.replace(shown.certificate, state=bytes(32))
-    return msgspec.structs.replace(shown, certificate=certificate)
+    certificate = replace(shown.certificate, state=bytes(32))
+    return replace(shown, certificate=certificate)
 
 
 def _too_few(shown: StableCheckpoint) -> StableCheckpoint:
     votes = shown.certificate.votes[:2]
-    certificate = msgspec.structs.replace(shown.certificate, votes=votes)
-    return msgspec.structs.replace(shown, certificate=certificate)
+    certificate = replace(shown.certificate, votes=votes)
+    return replace(shown, certificate=certificate)
 
 
 FORGED = {
     "votes": (_forged_votes, "certificate"),
     "state": (_other_state, "certificate"),
     "too few": (_too_few, "certificate"),
-    "body": (lambda shown: msgspec.structs.replace(shown, body=b"\x90"), "digest"),
+    "body": (lambda shown: replace(shown, body=b"\x90"), "digest"),
 }
 
 
@@ -227,7 +228,7 @@ def test_unrequested_state_is_refused() -> None:
     talk.restart(3)
     talk.wait(3000)
     state = shown[0].certificate.state
-    chunk = StateChunk(shown[0].certificate.header.index, state, ())
+    chunk = StateChunk(shown[0].certificate.header.index, state, b"")
     for message in (chunk, shown[0]):
         ready = talk.replicas[3].step(Received(0, message))
         assert not ready.persist, message
@@ -263,41 +264,23 @@ def test_a_transfer_resumes_after_a_crash(monkeypatch: pytest.MonkeyPatch) -> No
     assert fetched(4) < 1.6 * fetched(0)
 
 
-def test_large_values_are_fetched_separately() -> None:
+def test_large_values_and_long_keys_are_fetched_in_parts_of_limited_size() -> None:
     talk = Stateful(timeout_ms=4000)
     talk.open()
     talk.crash(3)
     for number in range(8):
-        talk.write(PutRequest(b"long%d" % number, bytes([number]) * 300_000))
+        talk.write(PutRequest(b"long%d" % number, bytes([number]) * 700_000))
+        talk.write(*(PutRequest(b"%16384d" % (20 * number + n)) for n in range(20)))
     talk.wait(500)
-    values: list[StateValue] = []
-    tapped(talk, 1, lambda m: (values.extend(m.values), m)[1] if isinstance(m, StateChunk) else m)
+    chunks: list[StateChunk] = []
+    for member in range(3):
+        tapped(talk, member, _chunks(lambda chunk: (chunks.append(chunk), chunk)[1]))
     talk.restart(3)
     talk.wait(4000)
     assert len(set(talk.digests())) == 1
-    assert values
-    assert all(len(value.value) > 300_000 for value in values)
-
-
-def test_a_changed_long_value_is_refused() -> None:
-    talk = Stateful(timeout_ms=4000)
-    talk.open()
-    talk.crash(3)
-    for number in range(8):
-        talk.write(PutRequest(b"long%d" % number, bytes([number]) * 300_000))
-    talk.wait(500)
-
-    def lie(message: PeerMessage) -> PeerMessage:
-        if isinstance(message, StateChunk):
-            values = tuple(StateValue(v.key, v.value[:-1] + b"!") for v in message.values)
-            return msgspec.structs.replace(message, values=values)
-        return message
-
-    tapped(talk, 1, lie)
-    talk.restart(3)
-    talk.wait(6000)
-    assert {e.member for e in talk.of(3, SourceLied)} == {1}  # type: ignore[union-attr]
-    assert len(set(talk.digests())) == 1
+    sizes = [len(msgspec.msgpack.encode(chunk)) for chunk in chunks]
+    assert sum(sizes) > 8_000_000
+    assert max(sizes) < 2_200_000
 
 
 def test_a_lost_state_is_fetched_if_the_log_is_compacted() -> None:
@@ -342,17 +325,22 @@ def test_state_sent_to_one_peer_is_rate_limited() -> None:
     index, state = core.checkpoints.low, core.checkpoints.stable.state  # type: ignore[union-attr]
     sent = 0
     for _ in range(20_000):
-        ask = FetchState(index, state, tuple(b"%x" % nibble for nibble in range(16)))
+        ask = FetchState(index, state, root=True, ranges=(WantedRange(0, b""),))
         ready = talk.replicas[0].step(Received(3, ask))
         sent += sum(len(msgspec.msgpack.encode(out.message)) for out in ready.send)
     assert 0 < sent < 40 * 1024 * 1024
 
 
-@pytest.mark.parametrize("place", [b"g", b"A", b"\xff"])
-def test_a_request_for_an_invalid_tree_position_is_refused(place: bytes) -> None:
+@pytest.mark.parametrize(
+    ("pages", "ranges"), [((1,), ()), ((2**63 - 1,), ()), ((), (WantedRange(32, b""),))]
+)
+def test_a_request_for_a_part_that_does_not_exist_is_refused(
+    pages: tuple[int, ...], ranges: tuple[WantedRange, ...]
+) -> None:
     talk = left_behind()
-    core = talk.replicas[0]._core
-    ask = FetchState(core.checkpoints.low, core.checkpoints.stable.state, (place,))  # type: ignore[union-attr]
+    ask = FetchState(
+        talk.replicas[0].stable_index, bytes(32), root=False, pages=pages, ranges=ranges
+    )
     ready = talk.replicas[0].step(Received(3, ask))
     assert [e.reason for e in ready.events] == ["place"]  # type: ignore[union-attr]
     assert not ready.send
@@ -363,9 +351,11 @@ def test_a_transfer_moves_to_newer_checkpoints_until_it_completes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Checkpoints are made faster than one can be fetched, so the member targets newer ones."""
-    monkeypatch.setattr("dwcp_replica.consensus.transfer.state_source.PARTS_AT_ONCE", 4)
-    monkeypatch.setattr(state_transfer, "PARTS_AT_ONCE", 4)
+    monkeypatch.setattr("dwcp_replica.consensus.transfer.state_source.PARTS_AT_ONCE", 1)
+    monkeypatch.setattr(state_transfer, "PARTS_AT_ONCE", 1)
     monkeypatch.setattr("dwcp_replica.store.checkpoint_store.VIEWS_MAX", 1)
+    monkeypatch.setattr("dwcp_replica.consensus.state_ranges.RANGE_SIZE_MAX", 12_000)
+    monkeypatch.setattr("dwcp_replica.consensus.state_ranges.PAGE_RANGES", 2)
     talk = left_behind(keys=1200)
     talk.restart(3)
     deliver = talk.deliver

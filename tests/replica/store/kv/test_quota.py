@@ -92,13 +92,13 @@ def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
     ],
     ids=["tiny keys", "long keys with a lease", "transactions", "leases"],
 )
-def test_records_and_trie_fit_the_quota_also_while_everything_is_deleted(
+def test_records_and_digest_fit_the_quota_also_while_everything_is_deleted(
     write: Callable[[int], object],
 ) -> None:
     log = SmallStore(quota_bytes=QUOTA_BYTES)
 
     def real_bytes() -> int:
-        # A leaf of the trie has two hashes, a length and the key of each record.
+        # LMDB can store a key twice, and the digest has a hash of each record.
         return sum(2 * len(key) + len(value) + 66 for key, value in log.store.records())
 
     log.run(LeaseGrantRequest(60, 1))
