@@ -13,6 +13,7 @@ from dwcp.wire.operations import (
     HistoryRequest,
     ListRequest,
     Operation,
+    PageRequest,
     PutRequest,
     RangeRequest,
     TxnRequest,
@@ -44,17 +45,19 @@ def prefix_end(prefix: str | bytes) -> bytes:
     return data[:-1] + bytes((data[-1] + 1,)) if data else b"\0"
 
 
-def interval_read(request: RangeRequest | ListRequest | HistoryRequest) -> tuple[bytes, bytes]:
+def interval_read(
+    request: RangeRequest | PageRequest | ListRequest | HistoryRequest,
+) -> tuple[bytes, bytes]:
     """The `key` and `range_end` of the keys that a request needs the permission to read."""
     if isinstance(request, ListRequest):
         return request.prefix or b"\0", prefix_end(request.prefix)
-    return request.key, request.range_end if isinstance(request, RangeRequest) else b""
+    return request.key, b"" if isinstance(request, HistoryRequest) else request.range_end
 
 
 def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
     """The intervals that an operation reads or writes, and whether it writes them."""
     match operation:
-        case RangeRequest() | ListRequest() | HistoryRequest():
+        case RangeRequest() | PageRequest() | ListRequest() | HistoryRequest():
             yield *interval_read(operation), False
         case PutRequest():
             yield operation.key, b"", True

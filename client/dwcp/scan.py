@@ -11,18 +11,44 @@ from msgspec.structs import replace
 from dwcp import errors
 from dwcp.results import Header
 from dwcp.wire.codes import Code
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.operations import (
     KeyValue,
+    PageRequest,
+    PageResponse,
     RangeRequest,
-    RangeResponse,
     StatusRequest,
     StatusResponse,
 )
 
-FIRST_PAGE_KEYS: Final = 128
-PAGE_KEYS_MAX: Final = 2048
-PAGE_BYTES: Final = 1 << 20
-"""The size that a page should have. The members refuse an answer that is much larger."""
+RESTARTS_MAX: Final = 3
+"""How often a read of the newest revision starts again because that has just been compacted."""
+
+decode_kvs: Final[Callable[[bytes], list[KeyValue]]] = decoder_of(list[KeyValue])
+
+
+def first_page(request: RangeRequest) -> PageRequest:
+    """The small page with which to start reading a range. Sorting and filters are ignored.
+
+    All members may have to send it. It shows the revision, the rights and any compaction as of now.
+    """
+    return PageRequest(
+        request.key,
+        request.range_end,
+        limit=request.limit,
+        revision=request.revision,
+        serializable=request.serializable,
+        keys_only=request.keys_only,
+        small=True,
+    )
+
+
+def next_page(request: PageRequest, page: PageResponse, revision: int) -> PageRequest:
+    """The large page after `page`, which was read at `revision`. Only one member sends it."""
+    limit = request.limit - page.length if request.limit > 0 else 0
+    return replace(
+        request, key=page.next_key, limit=limit, revision=revision, serializable=True, small=False
+    )
 
 
 class Scan:
@@ -56,7 +82,8 @@ class Scan:
     ) -> None:
         self.revision = max(request.revision, 0)
         self._ask, self._timeout_ms = ask, timeout_ms
-        self._request = replace(request, limit=FIRST_PAGE_KEYS)
+        self._request = first_page(request)
+        self._restarts = 0
         self._page: deque[KeyValue] = deque()
         self._has_more = True
 
@@ -73,27 +100,25 @@ class Scan:
     async def _read_page(self) -> None:
         request = self._request
         try:
-            header, page = await self._ask(request, RangeResponse, self._timeout_ms)
+            header, page = await self._ask(request, PageResponse, self._timeout_ms)
+            revision, kvs = self.revision or header.revision, decode_kvs(page.kvs)
+            if page.next_key:
+                rest = next_page(request, page, revision)
+                _, page = await self._ask(rest, PageResponse, self._timeout_ms)
+                kvs += decode_kvs(page.kvs)
         except errors.Refused as refused:
-            if refused.code == Code.OUT_OF_RANGE:
-                await self._check_compaction()
-            if refused.code != Code.RESOURCE_EXHAUSTED or request.limit == 1:
+            if refused.code != Code.OUT_OF_RANGE:
                 raise
-            # A request can limit only the number of keys, and these were larger than expected.
-            if self._request is request:
-                self._request = replace(request, limit=max(1, request.limit // 8))
-            return
-        if self._request is not request or not self._has_more:
+            if request.revision <= 0 and self._restarts < RESTARTS_MAX:
+                self._restarts += 1
+                return
+            await self._check_compaction()
+            raise
+        if self._request is not request:
             return  # another task has read this page meanwhile
-        self.revision = self.revision or header.revision
-        self._page.extend(page.kvs)
-        self._has_more = page.more
-        if page.more:
-            size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
-            fitting = max(1, len(page.kvs) * PAGE_BYTES // size_bytes)
-            limit = min(fitting, 4 * request.limit, PAGE_KEYS_MAX)
-            after = page.kvs[-1].key + b"\0"
-            self._request = replace(request, key=after, revision=self.revision, limit=limit)
+        self.revision, self._has_more = revision, bool(page.next_key)
+        self._page.extend(kvs)
+        self._request = replace(request, key=page.next_key, revision=revision)
 
     async def _check_compaction(self) -> None:
         _, status = await self._ask(StatusRequest(), StatusResponse, self._timeout_ms)

@@ -72,6 +72,8 @@ class Backend:
         """The users and roles. None if the server authenticates callers in another way."""
         self.rights = Rights()
         self.watch_quota = WatchQuota()
+        self.counts: dict[tuple[bytes, int], int] = {}
+        """How many keys are left in recent lists (services/ranges.py). All callers share this."""
         self._shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1

@@ -18,7 +18,7 @@ import msgspec
 from dwcp.wire.envelope import batch_digest, decode_batch, decode_results
 from dwcp.wire.members.peer import Entry, PeerMessage, PrePrepare
 from dwcp.wire.members.state import StateChunk
-from dwcp.wire.operations import RangeResponse, Result
+from dwcp.wire.operations import PageHash, PageResponse, RangeResponse, Result
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
@@ -49,10 +49,14 @@ def wrong_reply(reply: AnyReply, /) -> AnyReply:
 
 
 def falsified(result: Result) -> Result:
-    """Change the values in the result of a read."""
+    """Change the values in the result of a read, or hide the keys of a page."""
     if isinstance(result, RangeResponse):
         kvs = tuple(msgspec.structs.replace(kv, value=kv.value + b"!") for kv in result.kvs)
         return RangeResponse(kvs=kvs, more=result.more, count=result.count)
+    if isinstance(result, PageResponse):
+        return PageResponse(msgspec.msgpack.encode(()), 0)
+    if isinstance(result, PageHash):
+        return PageHash(result.hash[::-1])
     return result
 
 

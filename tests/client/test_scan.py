@@ -7,12 +7,15 @@ import asyncio
 import pytest
 
 from dwcp import Client, Compacted, Put, Refused
-from dwcp.scan import FIRST_PAGE_KEYS, PAGE_BYTES
 from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp_replica.store.kv import ranges
 
-KEYS = [b"k/%04d" % n for n in range(FIRST_PAGE_KEYS + 20)]
-# the second page starts after the longest possible key
-KEYS[FIRST_PAGE_KEYS - 1] = KEYS[FIRST_PAGE_KEYS - 1].ljust(MAX_KEY_BYTES, b"\xff")
+KEYS = [(b"k/%04d" % n).ljust(MAX_KEY_BYTES if n % 4 else 0, b"\xff") for n in range(20)]
+
+
+@pytest.fixture(autouse=True)
+def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranges, "PAGE_KEYS_MAX", 3)
 
 
 async def test_a_prefix_selects_exactly_its_keys(client: Client) -> None:
@@ -59,9 +62,9 @@ async def test_a_scan_fails_if_its_revision_is_compacted(client: Client) -> None
 @pytest.mark.slow
 async def test_a_scan_takes_fewer_keys_per_page_if_they_are_large(client: Client) -> None:
     for number in range(12):
-        await client.put(f"k/{number:02}", bytes(PAGE_BYTES))
+        await client.put(f"k/{number:02}", bytes(2**20))
     with pytest.raises(Refused, match="larger than the limit"):
         await client.range(prefix="k/")
     scan = client.scan(prefix="k/")
     waiting = [len(scan._page) async for _ in scan]
-    assert waiting == [1] + [0] * 11
+    assert waiting == [0] * 12

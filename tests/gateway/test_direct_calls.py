@@ -64,7 +64,8 @@ async def test_calls_without_a_task_get_the_same_answers(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(rpc, "_start", counted)
     direct = await answers()
-    assert started == []
+    assert started == ["KV.Range", "KV.Range"], "only lists, which may take several pages"
+    started.clear()
     monkeypatch.setattr(rpc.RpcServer, "direct", {})
     assert await answers() == direct
     assert len(started) == len(CALLS)

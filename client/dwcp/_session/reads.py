@@ -25,6 +25,8 @@ confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others
 *A serializable read* takes f+1 replies: one honest replica held this state. It may be old. Usually
 only the f+1 members that were quickest lately are asked. If they differ or are slow, all are.
 
+*A serializable page at a fixed revision* is sent by only one of the f+1, see pages.py.
+
 Replies can differ during concurrent writes. In that case, or if a member is silent, the read goes
 through the log, where f members cannot block it. A read changes nothing, so repeating it is
 harmless.
@@ -43,6 +45,7 @@ from msgspec import Struct, field
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
 from dwcp._session.outcomes import Answered, TicketProgress
+from dwcp._session.pages import Pages, is_fixed_page
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -54,7 +57,15 @@ from dwcp._session.reply_checker import (
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.wire.accounts import AccountsResponse
 from dwcp.wire.envelope import Busy, Rejected, Reply
-from dwcp.wire.operations import Deferred, Failure, Operation, PutRequest, RangeRequest, Result
+from dwcp.wire.operations import (
+    Deferred,
+    Failure,
+    Operation,
+    PageRequest,
+    PutRequest,
+    RangeRequest,
+    Result,
+)
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     Query,
@@ -96,6 +107,7 @@ class ReadOutput(Struct):
     send: list[tuple[int, Query]] = field(default_factory=list)
     answers: list[tuple[int, Answered]] = field(default_factory=list)
     ordered: list[Group] = field(default_factory=list)
+    lies: list[Lie] = field(default_factory=list)
 
 
 class _PendingQuery(Struct):
@@ -172,13 +184,15 @@ class Reads:
         self._answered: list[_PendingQuery] = []
         """Answered since the last poll. The next poll supplies the time."""
         self._out = ReadOutput()
+        self._pages = Pages(checker, limits, self._sign)
 
     # --- what the owner asks -------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
         """True if no read is queued or in flight."""
-        return not (self._asked or self._waiting[True].groups or self._waiting[False].groups)
+        is_busy = self._asked or self._waiting[True].groups or self._waiting[False].groups
+        return not is_busy and self._pages.idle
 
     def is_fast(self, operations: Sequence[Operation]) -> bool | None:
         """True for a fast read, False for a serializable one, None if they go through the log."""
@@ -190,7 +204,7 @@ class Reads:
                 return not only.serializable
         if may_be_old(operations):
             return False
-        if not is_paused and all(isinstance(one, RangeRequest) for one in operations):
+        if not is_paused and all(isinstance(one, RangeRequest | PageRequest) for one in operations):
             return True
         return None
 
@@ -204,7 +218,7 @@ class Reads:
             for fast, queue in self._waiting.items()
             if queue.groups and self._has_room
         ]
-        return min(times, default=None)
+        return min(times + self._pages.deadlines_ms(), default=None)
 
     def progress(self, ticket: int) -> TicketProgress | None:
         """A ticket's progress, or None if it is unknown here."""
@@ -220,20 +234,24 @@ class Reads:
                     heard=frozenset(asked.votes),
                     busy=frozenset(asked.busy),
                 )
-        return None
+        return self._pages.progress(ticket)
 
     # --- inputs --------------------------------------------------------------------------------
 
     def add(self, group: Group, *, fast: bool) -> None:
         """Queue reads for one query. Raises errors.Busy."""
-        self._waiting[fast].add(group)
+        if not fast and is_fixed_page(group.operations):
+            self._pages.add(group)
+        else:
+            self._waiting[fast].add(group)
 
     def withdraw(self, ticket: int) -> bool:
         """Forget a ticket. Returns True if it had not been sent yet."""
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
                 asked.withdrawn.add(ticket)
-        return any(queue.withdraw(ticket) for queue in self._waiting.values())
+        is_queued = any(queue.withdraw(ticket) for queue in self._waiting.values())
+        return is_queued or self._pages.withdraw(ticket)
 
     def disconnected(self, member: int) -> None:
         """Stop waiting for replies from this member."""
@@ -256,7 +274,7 @@ class Reads:
         request = message.request
         asked = self._asked.get(request) or self._settled.get(request)
         if asked is None:
-            return None
+            return self._pages.received(member, message)
         if not 0 <= member < self._checker.n:
             return Finding(refused="not-a-member")
         if isinstance(message, QueryReply) and self._is_known(asked, member, message):
@@ -283,6 +301,8 @@ class Reads:
         if self.idle and not (self._answered or self._out.ordered or self._out.send):
             return None
         members = sorted(self._checker.members.intersection(connected))
+        if not self._pages.idle:
+            self._pages.poll(now_ms, members, self._out, self.counts)
         if self._needs_all:
             self._limit_grace(now_ms)
         for asked in self._answered:
@@ -339,21 +359,25 @@ class Reads:
                 grace_ms = max(GRACE_MS_MIN, now_ms - asked.began_ms)
                 asked.deadline_ms = min(asked.deadline_ms, now_ms + grace_ms)
 
-    def _ask(
-        self, groups: Sequence[Group], members: Sequence[int], now_ms: int, *, fast: bool
-    ) -> None:
+    def _sign(self, operations: Iterable[bytes]) -> Query:
+        """Make a query of these encoded reads."""
         self._queries += 1
         # A fresh nonce: otherwise a liar could answer with honest replies to an earlier, equal
         # query, which show an old state.
         nonce = digest("query-nonce", self._seed, self._queries.to_bytes(8, "big"))[:NONCE_BYTES]
+        # a QueryBody: its fields are an array
+        body = msgspec.msgpack.encode((nonce, list(map(msgspec.Raw, operations))))
+        sig = self._signer.sign(query_signing_bytes(self._genesis_hash, body))
+        return Query(self._signer.public_key, body, sig)
+
+    def _ask(
+        self, groups: Sequence[Group], members: Sequence[int], now_ms: int, *, fast: bool
+    ) -> None:
         positions: dict[bytes, int] = {}
         order = [
             positions.setdefault(one, len(positions)) for group in groups for one in group.encoded
         ]
-        # a QueryBody: its fields are an array
-        body = msgspec.msgpack.encode((nonce, list(map(msgspec.Raw, positions))))
-        sig = self._signer.sign(query_signing_bytes(self._genesis_hash, body))
-        query = Query(self._signer.public_key, body, sig)
+        query = self._sign(positions)
         self._pacers[fast].sent(now_ms)
         targets = set(members)
         fastest = targets & self._quickest

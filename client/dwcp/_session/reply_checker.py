@@ -213,11 +213,12 @@ class ReplyChecker:
         return {member: value for member, value in by_member.items() if member in self.members}
 
     def refuse(
-        self, member: int, message: ReplicaMessage | Page, envelope_sig: bytes
+        self, member: int, message: ReplicaMessage | Page, envelope_sig: bytes, hashed: bytes = b""
     ) -> RefusedReason | None:
         """Why this message is not a valid answer from the member, or None if it is valid.
 
-        `envelope_sig` is the request's signature. A refusal is bound to it.
+        `envelope_sig` is the request's signature. A refusal is bound to it. `hashed` is the
+        `results_hash` of a QueryReply, if the caller has computed it.
         """
         record = self.records.record(message.epoch)
         if record is None:
@@ -242,7 +243,7 @@ class ReplyChecker:
             case Committed():
                 return self.refuse(member, message.reply, envelope_sig)
             case QueryReply():
-                signed_bytes = query_reply_signing_bytes(scope, message)
+                signed_bytes = query_reply_signing_bytes(scope, message, hashed)
             case Page():
                 signed_bytes = page_signing_bytes(scope, message)
             case Busy() | Rejected():

@@ -325,9 +325,7 @@ class SessionCore:
         if finding.refused is not None:
             self.refused[finding.refused] += 1
             return False
-        for lie in finding.lies:
-            self.lies.setdefault(lie.member, lie)
-            self._out.lies.append(lie)
+        self._report(finding.lies)
         if item is not None and isinstance(message, Busy):
             self._back_off(item, message, now_ms)
             return True
@@ -359,8 +357,14 @@ class SessionCore:
             return
         self._out.send += out.send
         self._out.outcomes += out.answers
+        self._report(out.lies)
         for group in out.ordered:
             self._queue(group)
+
+    def _report(self, lies: Sequence[Lie]) -> None:
+        for lie in lies:
+            self.lies.setdefault(lie.member, lie)
+            self._out.lies.append(lie)
 
     def _queue(self, group: Group) -> None:
         """Put reads into the next envelope."""

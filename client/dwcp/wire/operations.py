@@ -90,6 +90,24 @@ class RangeRequest(Struct, frozen=True, array_like=True, tag="range"):
     max_create_revision: Int64 = 0
 
 
+class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
+    """Like a RangeRequest, but read only the first keys: about 1 MiB, and at least one key.
+
+    A `small` page has at most 16 KiB, and may be empty. `count` asks for the number of all keys in
+    the range, if the page ends at `limit`. With `hash_only`, the answer is a PageHash.
+    """
+
+    key: bytes
+    range_end: bytes
+    limit: Int64 = 0
+    revision: Int64 = 0
+    serializable: bool = False
+    keys_only: bool = False
+    small: bool = False
+    count: bool = False
+    hash_only: bool = False
+
+
 class ListRequest(Struct, frozen=True, array_like=True, tag="list"):
     """List a page of the keys that begin with `prefix`, from the key `start` on.
 
@@ -297,6 +315,7 @@ class AccessGetRequest(Struct, frozen=True, array_like=True, tag="access_get"):
 KeyOperation = (
     PutRequest
     | RangeRequest
+    | PageRequest
     | ListRequest
     | HistoryRequest
     | DeleteRangeRequest
@@ -367,6 +386,21 @@ class RangeResponse(Struct, frozen=True, array_like=True, tag="range"):
     kvs: tuple[KeyValue, ...] = ()
     more: bool = False
     count: int = 0
+
+
+class PageResponse(Struct, frozen=True, array_like=True, tag="page"):
+    """`kvs` is the MessagePack of `length` KeyValue. The range goes on at `next_key`, if any."""
+
+    kvs: bytes
+    length: Count
+    next_key: bytes = b""
+    count: Count = 0
+
+
+class PageHash(Struct, frozen=True, array_like=True, tag="page_hash"):
+    """The `query.results_hash` of a reply that has only the PageResponse."""
+
+    hash: bytes
 
 
 class Preview(Struct, frozen=True, array_like=True, tag="preview"):
@@ -567,6 +601,8 @@ class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failur
 Result = (
     PutResponse
     | RangeResponse
+    | PageResponse
+    | PageHash
     | ListResponse
     | HistoryResponse
     | DeleteRangeResponse
@@ -615,6 +651,7 @@ def reads_only(operation: Operation) -> bool:
 
 _READS: Final = (
     RangeRequest,
+    PageRequest,
     ListRequest,
     HistoryRequest,
     LeaseTimeToLiveRequest,

@@ -14,7 +14,7 @@ from msgspec import Struct
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS, envelope_scope
-from dwcp.wire.operations import Nonce, Operation, RangeRequest, TxnRequest
+from dwcp.wire.operations import Nonce, Operation, PageRequest, RangeRequest, TxnRequest
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_QUERY_BYTES: Final = 256 * 1024
@@ -22,9 +22,9 @@ MAX_QUERY_BYTES: Final = 256 * 1024
 MAX_QUERY_OPERATIONS: Final = MAX_ENVELOPE_OPERATIONS
 
 
-Read = RangeRequest | TxnRequest | AccountsGetRequest
+Read = RangeRequest | PageRequest | TxnRequest | AccountsGetRequest
 """A transaction in a query must not contain writes."""
-_PLAIN_READS: Final = (RangeRequest, AccountsGetRequest)
+_PLAIN_READS: Final = (RangeRequest, PageRequest, AccountsGetRequest)
 
 
 class QueryBody(Struct, frozen=True, array_like=True):
@@ -90,15 +90,23 @@ def query_signing_bytes(genesis: bytes, body: bytes) -> bytes:
     return envelope_scope(genesis).signing_bytes("query", body)
 
 
-def query_reply_signing_bytes(scope: Scope, reply: QueryReply) -> bytes:
-    """The bytes that a replica signs: the answer, its position in the log, and the epoch."""
+def results_hash(results: bytes) -> bytes:
+    """The hash of a reply's results, as its signature covers it."""
+    return digest("results", results)
+
+
+def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b"") -> bytes:
+    """The bytes that a replica signs: the answer, its position in the log, and the epoch.
+
+    `hashed` is the reply's `results_hash`, if the caller has computed it already.
+    """
     payload = b"".join(
         (
             reply.request,
             reply.index.to_bytes(8, "big"),
             reply.revision.to_bytes(8, "big"),
             reply.epoch.to_bytes(8, "big"),
-            digest("results", reply.results),
+            hashed or results_hash(reply.results),
         )
     )
     return scope.signing_bytes("query-reply", payload)

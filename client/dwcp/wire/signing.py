@@ -35,10 +35,11 @@ def digest(kind: str, *parts: bytes) -> bytes:
 
     Each part is preceded by its length, so that different parts never produce the same input.
     """
-    framed = [_digest_prefix(kind)]
+    hashed = hashlib.sha256(_digest_prefix(kind))
     for part in parts:
-        framed += (len(part).to_bytes(8, "big"), part)
-    return hashlib.sha256(b"".join(framed)).digest()
+        hashed.update(len(part).to_bytes(8, "big"))
+        hashed.update(part)
+    return hashed.digest()
 
 
 @cache

@@ -25,6 +25,7 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveRequest,
     ListRequest,
     Operation,
+    PageRequest,
     PutRequest,
     RangeRequest,
     StatusRequest,
@@ -36,6 +37,7 @@ END: Final = b"\0"
 """The range end that means all keys from the start key on."""
 _ON_KEYS: Final = (
     RangeRequest,
+    PageRequest,
     ListRequest,
     HistoryRequest,
     PutRequest,

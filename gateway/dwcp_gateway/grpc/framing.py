@@ -58,10 +58,15 @@ def message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | No
 def framed(answer: Message) -> bytes:
     """Encode an answer. Raises errors.Refused."""
     data = answer.SerializeToString()
-    if len(data) > ANSWER_BYTES_MAX:
-        text = f"grpc: trying to send message larger than max ({len(data)} vs. {ANSWER_BYTES_MAX})"
+    return prefix_of(len(data)) + data
+
+
+def prefix_of(size_bytes: int) -> bytes:
+    """The bytes before an answer of this size. Raises errors.Refused."""
+    if size_bytes > ANSWER_BYTES_MAX:
+        text = f"grpc: trying to send message larger than max ({size_bytes} vs. {ANSWER_BYTES_MAX})"
         raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
-    return PREFIX.pack(0, len(data)) + data
+    return PREFIX.pack(0, size_bytes)
 
 
 async def compressed(message: bytes, port: Accepted) -> bytes:

@@ -40,6 +40,7 @@ from dwcp_gateway.grpc.framing import (
     framed,
     message_end,
     plain_size,
+    prefix_of,
     timeout_s,
 )
 from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
@@ -48,7 +49,7 @@ from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.messages import range_response
 from dwcp_gateway.services.methods import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
-from dwcp_gateway.services.ranges import read_large_range
+from dwcp_gateway.services.ranges import is_list, read_large_range, read_list
 from dwcp_runtime.listener import Accepted
 
 SHUTDOWN_S: Final = 2.0
@@ -155,7 +156,12 @@ class RpcServer:
         operation = direct.operation_of(decode(method, _only_message(stream)))
         if not backend.rights.permits_now(operation):
             return False
-        _DirectCall(self.metrics, stream, method, direct, backend, operation, began_s).submit()
+        if type(operation) is RangeRequest and is_list(operation):
+            _start(
+                self.metrics, stream, method, partial(_list, stream, backend, operation), began_s
+            )
+        else:
+            _DirectCall(self.metrics, stream, method, direct, backend, operation, began_s).submit()
         return True
 
     async def _choose(self, stream: Stream, method: Method) -> Backend:
@@ -262,6 +268,17 @@ class _DirectCall:
         header, result = await read_large_range(self._backend, asked)
         answer = range_response(result, self._backend.header(header.revision))
         await _send(self._stream, answer, _OK)
+
+
+async def _list(stream: Stream, backend: Backend, asked: RangeRequest) -> None:
+    """Answer a list with the encoded pages as they are, without copying them into one message."""
+    parts = await read_list(backend, asked)
+    parts.insert(0, prefix_of(size_bytes := sum(map(len, parts))))
+    if size_bytes <= _LARGE_BYTES:
+        return stream.answer(_HEAD, b"".join(parts), _OK)
+    for part in parts:
+        stream.answer(b"" if stream.begun else _HEAD, part, b"")
+    return stream.answer(b"", b"", _OK)
 
 
 def _start(

@@ -28,12 +28,15 @@ from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
 from dwcp_gateway.services.batches import batches
-from dwcp_gateway.services.ranges import read_range
+from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
 
 async def get(backend: Backend, m: pb.RangeRequest) -> pb.RangeResponse:
     """KV.Range."""
-    header, result = await read_range(backend, messages.range_of(m))
+    asked = messages.range_of(m)
+    if is_list(asked):
+        return pb.RangeResponse.FromString(b"".join(await read_list(backend, asked)))
+    header, result = await read_range(backend, asked)
     return messages.range_response(result, backend.header(header.revision))
 
 

@@ -1,19 +1,29 @@
-"""Reads ranges of any size. Answers too large for an envelope are paged at one revision."""
+"""Reads ranges of any size, in pages at one revision.
+
+The first page is small, and is read as the caller has asked: usually linearizably. For most ranges
+it is the only one. The others are large, and f+1 members confirm each (dwcp._session.pages).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final, Generic, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.results import Header
+from dwcp.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
+from dwcp.wire.signing import digest
 from dwcp_gateway.backend import Backend
+from dwcp_gateway.proto import rpc_pb2 as pb
 
-PAGE_KEYS: Final = 1000
+COUNTS_MAX: Final = 1024
 _SORTED_BY: Final[dict[str, Callable[[KeyValue], bytes | int]]] = {
     "KEY": lambda kv: kv.key,
     "VERSION": lambda kv: kv.version,
@@ -21,56 +31,157 @@ _SORTED_BY: Final[dict[str, Callable[[KeyValue], bytes | int]]] = {
     "MOD": lambda kv: kv.mod_revision,
     "VALUE": lambda kv: kv.value,
 }
+_decode_rows: Final[Callable[[bytes], list[tuple[bytes, int, int, int, memoryview, int]]]] = (
+    decoder_of(list[tuple[bytes, int, int, int, memoryview, int]])
+)
+_Part = TypeVar("_Part")
+
+
+@dataclass(slots=True)
+class _Pages(Generic[_Part]):
+    """The converted pages of a range, and the rest of its answer."""
+
+    header: Header
+    parts: list[_Part] = field(default_factory=list)
+    more: bool = False
+    count: int = 0
+
+
+def is_list(asked: RangeRequest) -> bool:
+    """True for a range whose answer is its first keys in ascending order."""
+    if not asked.range_end or asked.count_only or _is_filtered(asked):
+        return False
+    return asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
+
+
+async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
+    """etcd's encoded RangeResponse for a list (`is_list`), in parts. Raises errors.DWCPError."""
+    pages = await _read_pages(backend, asked, _protobuf_of)
+    head = pb.RangeResponse(header=backend.header(pages.header.revision))
+    tail = pb.RangeResponse(more=pages.more, count=pages.count)
+    return [head.SerializeToString(), *pages.parts, tail.SerializeToString()]
 
 
 async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
     """A range's answer, however large. Raises errors.DWCPError."""
-    try:
-        return await backend.ask(asked, RangeResponse)
-    except errors.Refused as refused:
-        # a read is refused with this code for one reason only: its answer is too large
-        if refused.code != Code.RESOURCE_EXHAUSTED:
-            raise
+    # With a limit or a filter, the members can usually pick a small answer out of a large range.
+    is_selective = asked.limit > 0 or asked.count_only or _is_filtered(asked)
+    if is_selective or not asked.range_end:
+        try:
+            return await backend.ask(asked, RangeResponse)
+        except errors.Refused as refused:
+            # a read is refused with this code for one reason only: it is too large
+            if refused.code != Code.RESOURCE_EXHAUSTED:
+                raise
     return await read_large_range(backend, asked)
 
 
 async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
-    """Read a range in pages. Raises errors.DWCPError."""
-    in_order = asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
-    wanted = asked.limit if in_order and asked.limit > 0 else 0
-    header, response = await _read_pages(backend, asked, wanted)
-    if in_order:
-        return header, response
-    kvs = sorted(
-        response.kvs, key=_SORTED_BY[asked.sort_target], reverse=asked.sort_order == "DESCEND"
-    )
-    limit = asked.limit if asked.limit > 0 else len(kvs)
-    return header, RangeResponse(tuple(kvs[:limit]), limit < len(kvs), response.count)
+    """Read all keys of a range, and filter and sort them here. Raises errors.DWCPError."""
+
+    def wanted(data: bytes) -> list[KeyValue]:
+        return [] if asked.count_only else [kv for kv in decode_kvs(data) if _passes(kv, asked)]
+
+    keys_only = asked.count_only or (asked.keys_only and asked.sort_target != "VALUE")
+    pages = await _read_pages(backend, replace(asked, limit=0, keys_only=keys_only), wanted)
+    kvs = [kv for part in pages.parts for kv in part]
+    kvs.sort(key=_SORTED_BY[asked.sort_target], reverse=asked.sort_order == "DESCEND")
+    more = 0 < asked.limit < len(kvs)
+    if more:
+        del kvs[asked.limit :]
+    if asked.keys_only and not keys_only:
+        kvs = [replace(kv, value=b"") for kv in kvs]
+    return pages.header, RangeResponse(tuple(kvs), more, pages.count)
 
 
 async def _read_pages(
-    backend: Backend, asked: RangeRequest, wanted: int
-) -> tuple[Header, RangeResponse]:
-    """The keys in their order, up to `wanted` of them (0: all)."""
-    kvs: list[KeyValue] = []
-    first: tuple[Header, int] | None = None
-    page = msgspec.structs.replace(asked, sort_order="NONE", sort_target="KEY")
-    size = PAGE_KEYS
-    while True:
-        limit = min(size, wanted - len(kvs)) if wanted else size
+    backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
+) -> _Pages[_Part]:
+    """Read the first keys of a range. In etcd, a read of the newest revision is never compacted."""
+    for _ in range(RESTARTS_MAX if asked.revision <= 0 else 0):
         try:
-            header, response = await backend.ask(
-                msgspec.structs.replace(page, limit=limit), RangeResponse
-            )
+            return await _try_pages(backend, asked, convert)
         except errors.Refused as refused:
-            if refused.code != Code.RESOURCE_EXHAUSTED or limit == 1:
+            if refused.code != Code.OUT_OF_RANGE:
                 raise
-            size = max(1, limit // 4)
-            continue
-        first = first or (header, response.count)
-        kvs += response.kvs
-        if not response.more or len(kvs) == wanted:
-            return first[0], RangeResponse(tuple(kvs), response.more, first[1])
-        page = msgspec.structs.replace(
-            page, key=kvs[-1].key + b"\0", revision=asked.revision or first[0].revision
+    return await _try_pages(backend, asked, convert)
+
+
+async def _try_pages(
+    backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
+) -> _Pages[_Part]:
+    # etcd counts the whole rest of the range for each call. At a fixed revision that number follows
+    # from the previous call's, so the members count only once for a list.
+    known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
+    request = replace(first_page(asked), count=known is None)
+    header, page = await backend.ask(request, PageResponse)
+    pages = _Pages(header, [convert(page.kvs)])
+    revision, before = asked.revision if asked.revision > 0 else header.revision, 0
+    while page.next_key and not 0 < request.limit == page.length:
+        before += page.length
+        request = next_page(request, page, revision)
+        _, page = await backend.ask(request, PageResponse)
+        pages.parts.append(convert(page.kvs))
+    pages.count = before + page.length
+    if page.next_key:
+        pages.more, length = True, pages.count
+        pages.count = before + page.count if known is None else known
+        after = _decode_rows(page.kvs)[-1][0] + b"\0"
+        backend.counts[_rest_of(after, asked.range_end, revision)] = pages.count - length
+        if len(backend.counts) > COUNTS_MAX:
+            del backend.counts[next(iter(backend.counts))]
+    return pages
+
+
+def _rest_of(key: bytes, range_end: bytes, revision: int) -> tuple[bytes, int]:
+    """The key in `Backend.counts`. It is a hash, because the bounds can be long."""
+    return digest("range", key, range_end), revision
+
+
+def _protobuf_of(data: bytes) -> bytes:
+    """Encode a page's keys as the field `kvs` of a RangeResponse.
+
+    Protobuf's library would copy each value three times.
+    """
+    parts: list[bytes | memoryview] = []
+    for key, created, modified, version, value, lease in _decode_rows(data):
+        head = b"\n%b%b\x10%b\x18%b\x20%b" % (
+            _varint(len(key)),
+            key,
+            _varint(created),
+            _varint(modified),
+            _varint(version),
         )
+        if value:
+            head += b"\x2a" + _varint(len(value))
+        tail = b"\x30" + _varint(lease) if lease else b""
+        parts += (b"\x12", _varint(len(head) + len(value) + len(tail)), head, value, tail)
+    return b"".join(parts)
+
+
+@lru_cache(maxsize=4096)
+def _varint(number: int) -> bytes:
+    """Protobuf's encoding of an int64."""
+    number &= 2**64 - 1
+    encoded = bytearray()
+    while number > 127:
+        encoded.append(number & 127 | 128)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+def _is_filtered(asked: RangeRequest) -> bool:
+    return bool(
+        asked.min_mod_revision
+        or asked.max_mod_revision
+        or asked.min_create_revision
+        or asked.max_create_revision
+    )
+
+
+def _passes(kv: KeyValue, asked: RangeRequest) -> bool:
+    modified, created = kv.mod_revision, kv.create_revision
+    return asked.min_mod_revision <= modified <= (
+        asked.max_mod_revision or modified
+    ) and asked.min_create_revision <= created <= (asked.max_create_revision or created)

@@ -23,6 +23,8 @@ from dwcp.wire.operations import (
     Grant,
     OpenSession,
     Operation,
+    PageRequest,
+    PageResponse,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -324,3 +326,15 @@ def test_a_page_of_a_watch_ends_early_if_the_events_it_skips_are_large() -> None
 def test_a_waiting_pull_is_small() -> None:
     pull = trimmed(Pull(0, bytes(500_000), b"z" * 500_000, (0, LAST), ("NOPUT",) * 100_000))
     assert len(msgspec.msgpack.encode(pull)) < 2 * MAX_KEY_BYTES + 100
+
+
+def test_a_page_does_not_pay_for_keys_that_were_deleted_before_its_revision() -> None:
+    store = filled(3000, b"")
+    store.execute(DeleteRangeRequest(b"\0", b"\0"), ANSWER_BYTES)
+    store.execute(PutRequest(b"kept"), ANSWER_BYTES)
+    revision = store.revision
+    store.execute(DeleteRangeRequest(b"kept"), ANSWER_BYTES)
+    request = PageRequest(b"\0", b"\0", revision=revision)
+    page, _ = store.execute(request, ANSWER_BYTES, budget=500)
+    assert isinstance(page, PageResponse)
+    assert page.length == 1

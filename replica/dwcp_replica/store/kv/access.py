@@ -46,6 +46,7 @@ from dwcp.wire.operations import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
     ListRequest,
+    PageRequest,
     PutRequest,
     RangeRequest,
     StatusRequest,
@@ -171,7 +172,7 @@ class AccessTable:
                 return may_attach and _may_write(entry, key, b"", prev_kv=prev_kv)
             case DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv):
                 return _may_write(entry, key, end, prev_kv=prev_kv)
-            case RangeRequest() | ListRequest() | HistoryRequest():
+            case RangeRequest() | PageRequest() | ListRequest() | HistoryRequest():
                 return _covered(entry, *interval_read(operation), write=False)
             case TxnRequest(compare=compare, success=success, failure=failure):
                 self._meter.charge(cost * len(compare))

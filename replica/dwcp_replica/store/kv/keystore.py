@@ -44,6 +44,9 @@ from dwcp.wire.operations import (
     ListRequest,
     ListResponse,
     Operation,
+    PageHash,
+    PageRequest,
+    PageResponse,
     PutRequest,
     RangeRequest,
     Result,
@@ -51,6 +54,7 @@ from dwcp.wire.operations import (
     StatusResponse,
     TxnRequest,
 )
+from dwcp.wire.query import results_hash
 from dwcp.wire.records import Parameters
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
@@ -289,6 +293,10 @@ class KeyStore:
             self.meter.charge(size_bytes // _SETTINGS_BYTES_PER_UNIT)
             if size_bytes > answer_bytes_max:
                 return failures.ANSWER_TOO_LARGE, 0
+        elif type(result) is PageResponse:
+            size_bytes = len(result.kvs) + len(result.next_key)
+            if isinstance(operation, PageRequest) and operation.hash_only:
+                result = PageHash(results_hash(encode((result,))))
         elif type(result) is ListResponse or type(result) is HistoryResponse:
             size_bytes = response_bytes(result)
         elif type(result) is LeaseTimeToLiveResponse:
@@ -312,6 +320,8 @@ class KeyStore:
                 return failure or self.keys.put(operation, answer_bytes_max)
             case DeleteRangeRequest():
                 return self.keys.delete_range(operation, answer_bytes_max)
+            case PageRequest():
+                return self.keys.check_range(operation) or self.keys.ranges.page(operation)
             case ListRequest() | HistoryRequest():
                 return browse(self.keys, operation, answer_bytes_max)
             case CompactionRequest():

@@ -28,6 +28,7 @@ from dwcp.wire.operations import (
     HashKVResponse,
     KeyValue,
     Operation,
+    PageRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -270,7 +271,7 @@ class Mvcc:
             return failures.LEASE_NOT_FOUND
         return None
 
-    def check_range(self, request: RangeRequest) -> Failure | None:
+    def check_range(self, request: RangeRequest | PageRequest) -> Failure | None:
         """Check whether the requested revision can be read."""
         if request.revision > self.newest_revision:
             return failures.FUTURE_REVISION

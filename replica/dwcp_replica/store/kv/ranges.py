@@ -4,25 +4,35 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import structs
+from msgspec import Raw, structs
 
-from dwcp.wire.operations import Failure, KeyValue, RangeRequest, RangeResponse
+from dwcp.wire.operations import (
+    Failure,
+    KeyValue,
+    PageRequest,
+    PageResponse,
+    RangeRequest,
+    RangeResponse,
+)
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
     LAST,
     LIVE,
+    VERSION_OVERHEAD_BYTES,
     Live,
     Tip,
     bounds,
     decoder,
+    encode,
     key_value,
     stored_bytes,
 )
@@ -40,6 +50,19 @@ COUNTED_PER_UNIT: Final = 4
 HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
 
+PAGE_BYTES: Final = 1024**2
+SMALL_PAGE_BYTES: Final = 16 * 1024
+PAGE_KEYS_MAX: Final = 4096
+"""A member does nothing else while it reads a page. These limits keep that to about 10 ms."""
+DROPPED_BYTES_PER_BYTE: Final = 16
+"""Values that `keys_only` leaves out are still read. So many of their bytes count as one."""
+
+TOMBSTONES_MAX: Final = 256
+EVENTS_MAX: Final = 8192
+"""After that many tombstones, a read of the past looks at up to this many later events instead."""
+
+_Row = tuple[bytes, int, int, int, bytes | memoryview, int]
+"""The fields of a KeyValue. Its encoding is the same, and a tuple is faster."""
 _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "KEY": lambda kv: kv.key,
     "VERSION": lambda kv: kv.version,
@@ -48,6 +71,8 @@ _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "VALUE": lambda kv: kv.value,
 }
 _decode_live = decoder(Live)
+_decode_newest = decoder(tuple[tuple[int, int, int, memoryview, int], Raw])
+"""Decodes the fields of `Live.now`, and copies nothing."""
 _decode_dead = decoder(Tip)
 
 
@@ -147,6 +172,31 @@ class Ranges:
             return failures.ANSWER_TOO_LARGE
         return RangeResponse(kvs=tuple(kvs), more=more, count=count)
 
+    def page(self, request: PageRequest) -> PageResponse:
+        """Read a page at a revision that `Mvcc.check_range` has accepted.
+
+        The answer depends only on the keys at that revision, so members agree on it even if they
+        have executed different numbers of later writes.
+        """
+        revision = request.revision if request.revision > 0 else self._keys.newest_revision
+        left_bytes = SMALL_PAGE_BYTES if request.small else PAGE_BYTES
+        length_max = min(request.limit, PAGE_KEYS_MAX) if request.limit > 0 else PAGE_KEYS_MAX
+        keys_only, rows = request.keys_only, list[_Row]()
+        for row in self._rows(request.key, request.range_end, revision):
+            key, value_bytes = row[0], len(row[4])
+            if keys_only:
+                value_bytes //= DROPPED_BYTES_PER_BYTE
+            left_bytes -= len(key) + value_bytes + VERSION_OVERHEAD_BYTES
+            if len(rows) == length_max or (left_bytes < 0 and (rows or request.small)):
+                break
+            rows.append((key, row[1], row[2], row[3], b"", row[5]) if keys_only else row)
+        else:
+            return PageResponse(encode(rows), len(rows))
+        count = 0
+        if request.count and 0 < request.limit == len(rows):
+            count = len(rows) + self._count_at(key, request.range_end, revision)
+        return PageResponse(encode(rows), len(rows), key, count)
+
     def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
         """Count the keys in [key, range_end). Set `use_index` only after a large count."""
         low, high = bounds(LIVE, key, range_end)
@@ -195,42 +245,80 @@ class Ranges:
         return count
 
     def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-        past = self._past(request)
+        span = request.key, request.range_end, request.revision
+        rows = self._rows(*span, reverse=_is_reversed(request))
+        past = (KeyValue(*row[:4], bytes(row[4]), row[5]) for row in rows)
         kvs, count, is_all = _gather(past, request)
-        if is_all:
-            return kvs, count
-        low, high = bounds(LIVE, request.key, request.range_end)
+        return kvs, count if is_all else self._count_at(*span)
+
+    def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
+        """Count the keys at a revision, from the later events or one by one: whichever is less."""
+        low, high = bounds(LIVE, key, range_end)
         count_now = self._count(low, high)
-        if (
-            count_now <= self._keys.head.revision - request.revision
-        ):  # fewer keys than later changes
-            return kvs, count + sum(1 for _ in past)
-        return kvs, count_now + self._removed_since(request.revision, low, high)
+        removed = self._removed_since(revision, low, high, events_max=count_now)
+        if removed is None:
+            return sum(1 for _ in self._rows(key, range_end, revision))
+        return count_now + sum(removed.values())
 
-    def _past(self, request: RangeRequest) -> Iterator[KeyValue]:
-        """The keys that existed at the request's revision, whether or not they still exist."""
-        moment, reverse = (request.revision, LAST, LAST), _is_reversed(request)
-
-        def of(kind: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
-            records = self._keys.scan(
-                *bounds(kind, request.key, request.range_end), reverse=reverse
-            )
-            return ((key[1:], kind, data) for key, data in records)
-
-        for key, kind, data in merge(of(LIVE), of(DEAD), reverse=reverse):
-            if kind == LIVE:
-                version = self._keys.version_at(_decode_live(data), moment)
+    def _rows(
+        self, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
+    ) -> Iterator[_Row]:
+        """The keys that existed at a revision, whether or not they still exist."""
+        keys, moment = self._keys, (revision, LAST, LAST)
+        records: Iterable[tuple[bytes, bytes]]
+        records = keys.scan(*bounds(LIVE, key, range_end), reverse=reverse)
+        if revision < keys.newest_revision:
+            tombstones = self._tombstones(key, range_end, revision, reverse=reverse)
+            if (first := next(tombstones, None)) is not None:
+                tombstones = chain((first,), tombstones)
+                records = merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
+        for record_key, data in records:
+            if record_key[0] == LIVE[0]:
+                (created, modified, number, value, lease), _ = _decode_newest(data)
+                if modified <= revision:
+                    yield record_key[1:], created, modified, number, value, lease
+                    continue
+                version = keys.version_at(_decode_live(data), moment)
             else:
-                version = self._keys.before(_decode_dead(data).place, moment)
+                version = keys.before(_decode_dead(data).place, moment)
             if version is not None:
-                yield key_value(key, version)
+                yield record_key[1:], *structs.astuple(version)
 
-    def _removed_since(self, revision: int, low: bytes, high: bytes) -> int:
-        """How many more keys were between two record keys at an old revision than now."""
-        existed: dict[bytes, bool] = {}
-        exists: dict[bytes, bool] = {}
-        for _, event in self._keys.events((revision + 1, 0), self._keys.head.revision + 2):
-            if low <= LIVE + event.key < high:
-                existed.setdefault(event.key, event.previous is not None)
-                exists[event.key] = not event.deleted
-        return sum(existed.values()) - sum(exists.values())
+    def _tombstones(
+        self, key: bytes, range_end: bytes, revision: int, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """The records of deleted keys: at least of those that existed at a revision."""
+        scan = self._keys.scan(*bounds(DEAD, key, range_end), reverse=reverse)
+        yield from islice(scan, TOMBSTONES_MAX)
+        if (following := next(scan, None)) is None:
+            return
+        yield following
+        # A list must not pay for all the keys that were deleted long before it began.
+        low, high = bounds(LIVE, key, range_end)
+        reached = LIVE + following[0][1:]
+        low, high = (low, reached) if reverse else (reached + b"\0", high)
+        removed = self._removed_since(revision, low, high, EVENTS_MAX)
+        if removed is None:
+            yield from scan
+            return
+        for gone in sorted(+removed, reverse=reverse):
+            yield from self._keys.scan(*bounds(DEAD, gone, b""))
+
+    def _removed_since(
+        self, revision: int, low: bytes, high: bytes, events_max: int
+    ) -> Counter[bytes] | None:
+        """By key: 1 if it existed at a revision and doesn't now, and -1 for the opposite.
+
+        `low` and `high` are record keys. Returns None if there are over `events_max` later events.
+        """
+        newest, removed = self._keys.newest_revision, Counter[bytes]()
+        if newest - revision > events_max:
+            return None
+        if newest == revision:
+            return removed
+        for number, (_, event) in enumerate(self._keys.events((revision + 1, 0), newest + 1)):
+            if number == events_max:
+                return None
+            if (event.deleted or event.previous is None) and low <= LIVE + event.key < high:
+                removed[event.key] += 1 if event.deleted else -1
+        return removed

@@ -25,6 +25,7 @@ from dwcp.wire.operations import (
     DeleteRangeResponse,
     Failure,
     Operation,
+    PageRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -45,6 +46,7 @@ _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "LESS": lt,
     "NOT_EQUAL": ne,
 }
+_ON_RANGES: Final = (RangeRequest, PageRequest, DeleteRangeRequest)
 _ABSENT: Final = Version(create_revision=0, mod_revision=0, version=0, value=b"", lease=0)
 
 
@@ -58,7 +60,7 @@ def check(operation: Operation, meter: Meter | None = None) -> Failure | None:
     """
     if type(operation) is PutRequest:
         return _check_put(operation)
-    if type(operation) is RangeRequest or type(operation) is DeleteRangeRequest:
+    if isinstance(operation, _ON_RANGES):
         return None if operation.key else failures.KEY_NOT_PROVIDED
     if type(operation) is not TxnRequest:
         return None

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dwcp.scan import decode_kvs
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
@@ -22,6 +23,7 @@ from dwcp.wire.operations import (
     HashKVRequest,
     HashKVResponse,
     LeaseGrantRequest,
+    PageRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -60,6 +62,7 @@ def test_all_operations_give_the_same_answers_as_the_model(
         patches.setattr("dwcp_replica.store.kv.ranges.COUNTED_MAX", counted_max)
         if again:
             patches.setattr("dwcp_replica.store.kv.mvcc.AT_ONCE_KEYS_MAX", 1)
+        patches.setattr("dwcp_replica.store.kv.ranges.TOMBSTONES_MAX", counted_max)
         _compare_with_the_twin(steps, again, answer_bytes)
 
 
@@ -87,7 +90,13 @@ def _compare_with_the_twin(steps: list[Any], again: int, answer_bytes: int) -> N
         assert store.revision == twin.revision
     for revision in range(max(1, twin.compacted), twin.revision + 1):
         request = RangeRequest(b"\0", b"\0", revision=revision)
-        assert run(store, request) == twin.execute(request)
+        whole = twin.execute(request)
+        assert run(store, request) == whole
+        assert isinstance(whole, RangeResponse)
+        page = run(store, PageRequest(*ALL, limit=2, revision=revision, count=True))
+        assert decode_kvs(page.kvs) == list(whole.kvs[:2])
+        rest = (whole.kvs[2].key, whole.count) if whole.count > 2 else (b"", 0)
+        assert (page.next_key, page.count) == rest
 
 
 @given(STEPS)

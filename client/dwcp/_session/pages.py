@@ -1,0 +1,250 @@
+"""Reads pages at a fixed revision: one member sends the keys, and f others their signed hash.
+
+    add ──> waiting ──> f+1 asked ──f+1 equal hashes, and a page that has it──> Answered
+                            └──they differ, or are late──> all asked for the page ──> the log
+
+A revision never changes, so one honest member is enough to confirm a page, and among f+1 there is
+one (Castro and Liskov 1999, section 5.1). The members take turns. One that was wrong, behind or
+much slower than the others is left out for a while, so it cannot delay every page of a list.
+
+A failure is never accepted here. Members that are behind would agree that the revision is in the
+future, so only the log can tell. They may also have missed a compaction or a change of rights. To
+see those, begin with a small linearizable page, as `Scan` and the gateway do.
+
+Sans-IO, like reads.py, which owns a `Pages`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec import Struct, field
+
+from dwcp._session.operation_queue import Group, Limits, OperationQueue
+from dwcp._session.outcomes import Answered, TicketProgress
+from dwcp._session.reply_checker import (
+    NOTHING,
+    Finding,
+    Lie,
+    ReplicaMessage,
+    ReplyChecker,
+    results_of,
+)
+from dwcp.wire.operations import Operation, PageHash, PageRequest, PageResponse
+from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryReply, results_hash
+
+if TYPE_CHECKING:
+    from dwcp._session.reads import ReadOutput
+
+LEFT_OUT_MS: Final = 10_000
+SLOW_FACTOR: Final = 4
+SLOW_MS_MIN: Final = 20
+"""A member is slow if it needs this much more than SLOW_FACTOR times the quickest one's time."""
+PATIENCE: Final = 4
+"""After all members were asked, a page waits this many times `Limits.read_ms` for them."""
+
+
+def is_fixed_page(operations: Sequence[Operation]) -> bool:
+    """True if `Pages` can answer these serializable reads."""
+    only = operations[0]
+    if len(operations) > 1 or type(only) is not PageRequest:
+        return False
+    return only.revision > 0 and not only.hash_only
+
+
+class _Vote(Struct):
+    """A member's reply, and the hash of the page that it confirms."""
+
+    reply: QueryReply
+    hash: bytes
+    page: PageResponse | None
+    took_ms: int | None = None
+
+
+class _PendingPage(Struct):
+    """A page in flight.
+
+    `queries` are the two queries by their digests: the first asks for the page, the second for its
+    hash. `first` are the members that were asked first, the sender in front. `waits_for` has the
+    member and digest of each missing reply. `first_hashes` are the votes of the first round.
+    """
+
+    group: Group
+    request: PageRequest
+    queries: dict[bytes, Query]
+    first: list[int]
+    began_ms: int
+    deadline_ms: int
+    is_widened: bool = False
+    waits_for: set[tuple[int, bytes]] = field(default_factory=set)
+    votes: dict[int, _Vote] = field(default_factory=dict)
+    first_hashes: dict[int, bytes] = field(default_factory=dict)
+
+    @property
+    def for_page(self) -> Query:
+        """The query for the page itself."""
+        return next(iter(self.queries.values()))
+
+    def may_wait(self, now_ms: int) -> bool:
+        """True if replies are missing, and not late yet."""
+        return bool(self.waits_for) and now_ms < self.deadline_ms
+
+    def agreeing(self) -> dict[int, _Vote]:
+        """The most votes for one page that has arrived."""
+        hashes = [vote.hash for vote in self.votes.values() if vote.page is not None]
+        equal = ({m: v for m, v in self.votes.items() if v.hash == hashed} for hashed in hashes)
+        return max(equal, key=len, default={})
+
+
+class Pages:
+    """The pages that one client reads at fixed revisions. `sign` makes a query of encoded reads."""
+
+    def __init__(
+        self, checker: ReplyChecker, limits: Limits, sign: Callable[[Iterable[bytes]], Query]
+    ) -> None:
+        self._checker = checker
+        self._limits = limits
+        self._sign = sign
+        self._waiting = OperationQueue(limits)
+        self._asked: dict[int, _PendingPage] = {}
+        self._turn = 0
+        self._left_out_until_ms: dict[int, int] = {}
+
+    @property
+    def idle(self) -> bool:
+        """True if no page is queued or in flight."""
+        return not (self._asked or self._waiting.groups)
+
+    def deadlines_ms(self) -> list[int]:
+        """The times at which the next `poll` matters."""
+        return [asked.deadline_ms for asked in self._asked.values()]
+
+    def progress(self, ticket: int) -> TicketProgress | None:
+        """A ticket's progress, or None if it is unknown here."""
+        needed = self._checker.f + 1
+        if (asked := self._asked.get(ticket)) is not None:
+            matching, heard = len(asked.agreeing()), frozenset(asked.votes)
+            return TicketProgress(sent=True, matching=matching, needed=needed, heard=heard)
+        return TicketProgress(sent=False, needed=needed) if ticket in self._waiting.groups else None
+
+    def add(self, group: Group) -> None:
+        """Queue a page. Raises errors.Busy."""
+        self._waiting.add(group)
+
+    def withdraw(self, ticket: int) -> bool:
+        """Forget a ticket. Returns True if it had not been sent yet."""
+        self._asked.pop(ticket, None)
+        return self._waiting.withdraw(ticket)
+
+    def received(self, member: int, message: ReplicaMessage) -> Finding | None:
+        """Note a member's message for the next `poll`. Returns None if no page waits for it."""
+        awaited = (member, message.request)
+        asked = next((one for one in self._asked.values() if awaited in one.waits_for), None)
+        if asked is None:
+            return None
+        hashed = results_hash(message.results) if isinstance(message, QueryReply) else b""
+        sig = asked.queries[message.request].sig
+        if (reason := self._checker.refuse(member, message, sig, hashed)) is not None:
+            return Finding(refused=reason)
+        asked.waits_for.remove(awaited)
+        if isinstance(message, QueryReply):
+            match results_of(message.results):
+                case (PageResponse() as page,):
+                    asked.votes[member] = _Vote(message, hashed, page)
+                case (PageHash(confirmed),) if asked.queries[message.request] is not asked.for_page:
+                    asked.votes.setdefault(member, _Vote(message, confirmed, None))
+        return NOTHING
+
+    def poll(
+        self, now_ms: int, members: Sequence[int], out: ReadOutput, counts: Counter[str]
+    ) -> None:
+        """Answer, repeat and send pages. `members` are those that are connected."""
+        for ticket, asked in list(self._asked.items()):
+            asked.votes = self._checker.counted(asked.votes)
+            asked.waits_for = {one for one in asked.waits_for if one[0] in members}
+            for vote in asked.votes.values():
+                vote.took_ms = now_ms - asked.began_ms if vote.took_ms is None else vote.took_ms
+            agreeing = asked.agreeing()
+            is_settled = len(agreeing) > self._checker.f
+            if not (is_settled or asked.is_widened or asked.may_wait(now_ms)):
+                self._widen(asked, members, now_ms, out)
+            if is_settled:
+                self._settle(asked, agreeing, now_ms, out)
+                counts["serializable"] += 1
+            elif asked.may_wait(now_ms):
+                continue
+            else:
+                out.ordered.append(asked.group)
+                counts["late" if asked.waits_for else "different"] += 1
+            del self._asked[ticket]
+        # Members disconnect a client that leaves too many large replies unread.
+        while self._waiting.groups and len(self._asked) < self._limits.in_flight_max:
+            group = next(iter(self._waiting.groups.values()))
+            self._waiting.withdraw(group.ticket)
+            is_too_large = group.size_bytes > MAX_QUERY_BYTES // 2
+            if is_too_large or len(members) <= self._checker.f:
+                out.ordered.append(group)
+                counts["too-large" if is_too_large else "too-few-connected"] += 1
+            else:
+                self._ask(group, members, now_ms, out)
+
+    def _ask(self, group: Group, members: Sequence[int], now_ms: int, out: ReadOutput) -> None:
+        (request,) = group.operations
+        assert isinstance(request, PageRequest), "see is_fixed_page"
+        self._turn += 1
+        start = self._turn % len(members)
+        first = sorted(
+            (*members[start:], *members[:start]),
+            key=lambda member: max(self._left_out_until_ms.get(member, 0), now_ms),
+        )[: self._checker.f + 1]
+        queries = [self._sign(group.encoded)]
+        if len(first) > 1:
+            hash_only = msgspec.structs.replace(request, hash_only=True)
+            queries.append(self._sign((msgspec.msgpack.encode(hash_only),)))
+        by_digest = {query.digest(): query for query in queries}
+        deadline_ms = now_ms + self._limits.read_ms
+        asked = _PendingPage(group, request, by_digest, first, now_ms, deadline_ms)
+        self._asked[group.ticket] = asked
+        for query, targets in zip(queries, (first[:1], first[1:]), strict=False):
+            _send(asked, query, targets, out)
+
+    def _widen(
+        self, asked: _PendingPage, members: Sequence[int], now_ms: int, out: ReadOutput
+    ) -> None:
+        """Ask all other members for the page itself."""
+        asked.is_widened = True
+        asked.first_hashes = {member: vote.hash for member, vote in asked.votes.items()}
+        self._leave_out([member for member in asked.first if member not in asked.votes], now_ms)
+        asked.deadline_ms = now_ms + PATIENCE * self._limits.read_ms
+        others = [member for member in members if member != asked.first[0]]
+        _send(asked, asked.for_page, others, out)
+
+    def _settle(
+        self, asked: _PendingPage, agreeing: dict[int, _Vote], now_ms: int, out: ReadOutput
+    ) -> None:
+        page, hashed = next((v.page, v.hash) for v in agreeing.values() if v.page is not None)
+        replies = tuple(vote.reply for vote in agreeing.values())
+        # An honest member has reached the lowest, and has read the requested revision.
+        revision = max(min(reply.revision for reply in replies), asked.request.revision)
+        index = min(reply.index for reply in replies)
+        out.answers.append((asked.group.ticket, Answered(index, revision, (page,), ordered=False)))
+        for member in sorted(asked.votes.keys() - agreeing.keys()):
+            out.lies.append(Lie(member, (asked.votes[member].reply,), replies))
+        # A liar could correct its hash in the second round, and so cause one for every page.
+        self._leave_out([m for m, first in asked.first_hashes.items() if first != hashed], now_ms)
+        took_ms = {member: vote.took_ms or 0 for member, vote in agreeing.items()}
+        slow_ms = SLOW_FACTOR * min(took_ms.values()) + SLOW_MS_MIN
+        if not asked.is_widened:
+            self._leave_out([member for member in took_ms if took_ms[member] > slow_ms], now_ms)
+
+    def _leave_out(self, members: Iterable[int], now_ms: int) -> None:
+        self._left_out_until_ms.update(dict.fromkeys(members, now_ms + LEFT_OUT_MS))
+
+
+def _send(asked: _PendingPage, query: Query, members: Sequence[int], out: ReadOutput) -> None:
+    request = query.digest()
+    asked.waits_for.update((member, request) for member in members)
+    out.send.extend((member, query) for member in members)

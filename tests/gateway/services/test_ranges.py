@@ -1,0 +1,113 @@
+"""Lists that the gateway reads in pages have the answers of a single read."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any
+
+import grpc
+import pytest
+
+from dwcp import Put
+from dwcp.wire.operations import PageRequest, RangeResponse
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services import messages
+from dwcp_gateway.services.ranges import read_large_range
+from dwcp_replica.store.kv import ranges
+from support.gateway.harness import Running
+
+SPAN: dict[str, Any] = {"key": b"k/", "range_end": b"k0"}
+
+
+@pytest.fixture(autouse=True)
+def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranges, "SMALL_PAGE_BYTES", 200)
+    monkeypatch.setattr(ranges, "PAGE_KEYS_MAX", 4)
+
+
+async def fill(gateway: Running) -> int:
+    """Write keys, and change some afterwards. Returns the revision in between."""
+    client = gateway.client
+    lease = (await client.lease_grant(600, -5)).id
+    puts = [
+        Put(f"k/{n:02}", bytes([n % 3]) * (n % 4) ** 10, lease=lease * (n % 2)) for n in range(11)
+    ]
+    old = (await client.execute(*puts)).revision
+    await client.delete("k/04")
+    await client.execute(Put("k/07", "new"), Put("k/055", "new"), Put("k/99", "new"))
+    return old
+
+
+async def get(channel: grpc.aio.Channel, request: pb.RangeRequest) -> bytes:
+    answer: bytes = await channel.unary_unary("/etcdserverpb.KV/Range")(request.SerializeToString())
+    return answer
+
+
+async def expected(gateway: Running, request: pb.RangeRequest) -> pb.RangeResponse:
+    header, result = await gateway.backend.ask(messages.range_of(request), RangeResponse)
+    return messages.range_response(result, gateway.backend.header(header.revision))
+
+
+async def test_each_call_of_a_list_gives_the_bytes_of_a_single_read(
+    gateway: Running, channel: grpc.aio.Channel
+) -> None:
+    old = await fill(gateway)
+    for revision, (limit, keys_only) in product((0, old), ((0, False), (2, True), (5, False))):
+        request = pb.RangeRequest(**SPAN, revision=revision, limit=limit, keys_only=keys_only)
+        while True:
+            answer = await expected(gateway, request)
+            assert await get(channel, request) == answer.SerializeToString()
+            if not answer.more:
+                break
+            request.key = answer.kvs[-1].key + b"\0"
+            request.revision = revision or answer.header.revision
+
+
+async def test_members_count_a_list_once_and_a_compaction_ends_it(
+    gateway: Running, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = await fill(gateway)
+    monkeypatch.setattr("dwcp_gateway.services.ranges.COUNTS_MAX", 1)
+    request = pb.RangeRequest(**SPAN, revision=old, limit=3)
+    assert pb.RangeResponse.FromString(await get(channel, request)).count == 11
+    monkeypatch.delattr(ranges.Ranges, "_count_at")
+    request.key = b"k/02\0"
+    assert pb.RangeResponse.FromString(await get(channel, request)).count == 8
+    assert len(gateway.backend.counts) == 1
+    await gateway.client.compact(old + 1)
+    request.key = b"k/05\0"
+    with pytest.raises(grpc.aio.AioRpcError, match="required revision has been compacted"):
+        await get(channel, request)
+
+
+async def test_a_list_of_the_newest_revision_survives_a_compaction(
+    gateway: Running, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fill(gateway)
+    ask, compacted = gateway.backend.driver.ask, list[int]()
+
+    async def compact_first(operation: Any, *arguments: Any) -> Any:
+        if isinstance(operation, PageRequest) and not operation.small and not compacted:
+            compacted.append((await gateway.client.put("other", "")).revision)
+            await gateway.client.compact(compacted[0])
+        return await ask(operation, *arguments)
+
+    monkeypatch.setattr(gateway.backend.driver, "ask", compact_first)
+    answer = pb.RangeResponse.FromString(await get(channel, pb.RangeRequest(**SPAN)))
+    assert (len(answer.kvs), [answer.header.revision]) == (12, compacted)
+
+
+async def test_the_gateway_sorts_and_filters_like_the_members(gateway: Running) -> None:
+    old = await fill(gateway)
+    options: list[dict[str, Any]] = [
+        {"sort_order": "DESCEND", "limit": 3},
+        {"sort_order": "DESCEND", "sort_target": "VALUE", "keys_only": True},
+        {"sort_target": "MOD"},
+        {"min_mod_revision": old + 1, "limit": 2},
+        {"max_create_revision": old - 2},
+        {"count_only": True, "revision": old},
+    ]
+    for option in options:
+        asked = messages.range_of(pb.RangeRequest(**SPAN, **option))
+        _, whole = await gateway.backend.ask(asked, RangeResponse)
+        assert (await read_large_range(gateway.backend, asked))[1] == whole, option
