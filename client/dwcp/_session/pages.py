@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec import Struct, field
@@ -36,15 +36,21 @@ from dwcp._session.reply_checker import (
 from dwcp.wire.operations import Operation, PageHash, PageRequest, PageResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryReply, results_hash
 
-if TYPE_CHECKING:
-    from dwcp._session.reads import ReadOutput
-
 LEFT_OUT_MS: Final = 10_000
 SLOW_FACTOR: Final = 4
 SLOW_MS_MIN: Final = 20
 """A member is slow if it needs this much more than SLOW_FACTOR times the quickest one's time."""
 PATIENCE: Final = 4
 """After all members were asked, a page waits this many times `Limits.read_ms` for them."""
+
+
+class ReadOutput(Struct):
+    """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
+
+    send: list[tuple[int, Query]] = field(default_factory=list)
+    answers: list[tuple[int, Answered]] = field(default_factory=list)
+    ordered: list[Group] = field(default_factory=list)
+    lies: list[Lie] = field(default_factory=list)
 
 
 def is_fixed_page(operations: Sequence[Operation]) -> bool:

@@ -45,7 +45,7 @@ from msgspec import Struct, field
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
 from dwcp._session.outcomes import Answered, TicketProgress
-from dwcp._session.pages import Pages, is_fixed_page
+from dwcp._session.pages import Pages, ReadOutput, is_fixed_page
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -99,15 +99,6 @@ PAUSE_MS_MAX: Final = 10_000
 
 Content = tuple[int, bytes]
 """What must match: revision and results."""
-
-
-class ReadOutput(Struct):
-    """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
-
-    send: list[tuple[int, Query]] = field(default_factory=list)
-    answers: list[tuple[int, Answered]] = field(default_factory=list)
-    ordered: list[Group] = field(default_factory=list)
-    lies: list[Lie] = field(default_factory=list)
 
 
 class _PendingQuery(Struct):

@@ -264,6 +264,7 @@ class RunningReplica:
             ("farewells", self.mesh.dismiss),
             ("failures", self._failures.run),
             ("reads", self.admission.reads.run),
+            ("reads", self.admission.reads.refresh_index),
             ("watches", self.admission.pulls.run),
             ("documents", self.documents.run),
             ("leases", self._vote_on_leases),

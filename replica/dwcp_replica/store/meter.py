@@ -54,6 +54,15 @@ class Meter:
             raise OverBudgetError
 
     @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Do not count this work, because it differs between members."""
+        used, limit, self._limit = self.used, self._limit, UNLIMITED
+        try:
+            yield
+        finally:
+            self.used, self._limit = used, limit
+
+    @contextmanager
     def exempt(self) -> Iterator[None]:
         """Count this work, but not towards the budget: a client must be able to delete its keys."""
         if not self._exempts:

@@ -109,6 +109,10 @@ async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Pat
             old = await client.get("k", serializable=True)
             assert old is not None
             assert client._driver.reads["serializable"] == 1
+            large = [(b"large/%d" % number, bytes([number]) * 600_000) for number in range(5)]
+            for key, value in large:
+                await client.put(key, value)
+            assert [(kv.key, kv.value) for kv in await client.get(prefix="large/")] == large
             assert list(client.liars) == [cluster.places[2].name]
 
 

@@ -33,6 +33,7 @@ BYTES_MAX: Final = 32 * 1024 * 1024
 BYTES_PER_CLIENT_MAX: Final = BYTES_MAX // 4
 SLICE_S_MAX: Final = 0.01
 """Reading yields to the event loop after this long."""
+INDEX_PAUSE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +91,20 @@ class ReadQueue:
                 if time.monotonic() - since_s > SLICE_S_MAX:
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
+
+    async def refresh_index(self) -> None:
+        """Count keys in short slices until cancelled, so that a large count finds that done."""
+        while True:
+            has_more = self._refresh_slice()
+            await asyncio.sleep(SLICE_S_MAX if has_more else INDEX_PAUSE_S)
+
+    def _refresh_slice(self) -> bool:
+        """Returns True if there is more to do."""
+        until_s = time.monotonic() + SLICE_S_MAX
+        while self._store.target is None and self._store.key_store.keys.index.refresh():
+            if time.monotonic() >= until_s:
+                return True
+        return False
 
     def _next(self) -> _Waiting:
         """Serve one query of each client in turn."""

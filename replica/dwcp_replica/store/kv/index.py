@@ -1,59 +1,102 @@
-"""An index of all existing keys in memory, to count many of them quickly.
+"""The number of existing keys in each of many short ranges, to count large ranges quickly.
 
-It is not part of the replicated state. It is built when a large count is first needed, and kept up
-to date afterwards. Results and their reported cost are the same without it.
+It is not part of the replicated state. Results and their reported cost are the same without it. A
+block that has grown too large, or whose changes were undone, is stale: its keys are counted again.
+At first there is one stale block with all keys. A running member counts stale blocks in the
+background, so that a request rarely has to.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
-from typing import Any
-
-from sortedcontainers import SortedList
+from typing import Final
 
 from dwcp_replica.store.layout import LIVE, after
 from dwcp_replica.store.records import Reading
 
+KEY_WEIGHT: Final = 256
+"""A key weighs this much more than its length. The time to pass it grows with its weight."""
+BLOCK_WEIGHT: Final = 16 * KEY_WEIGHT
+"""The weight of a block that was just counted. It is stale when it weighs twice as much."""
+_END: Final = after(LIVE)
+
 
 class KeyIndex:
-    """The record keys of all existing keys, in order. Change the records first, then the index."""
+    """Counts the record keys of existing keys. Change the records first, then the index."""
 
     def __init__(self, records: Reading) -> None:
         self._records = records
-        self._keys: Any = None
+        self._bounds = [LIVE, _END]
+        """Block n has the keys from bound n up to bound n + 1."""
+        self._counts = [0]
+        self._weights = [0]
+        self._stale = {LIVE}
+        """The lower bounds of the stale blocks."""
 
     def count(self, low: bytes, high: bytes) -> int:
         """Count the keys in [low, high)."""
-        if self._keys is None:
-            self._keys = SortedList(self._records.keys(LIVE, after(LIVE)))
-        count: int = self._keys.bisect_left(high) - self._keys.bisect_left(low)
-        return count
+        while self.refresh():
+            pass
+        first, last = bisect_left(self._bounds, low), bisect_right(self._bounds, high) - 1
+        if first > last:
+            return self._walk(low, high)
+        edges = self._walk(low, self._bounds[first]) + self._walk(self._bounds[last], high)
+        return edges + sum(self._counts[first:last])
+
+    def refresh(self) -> bool:
+        """Count the beginning of one stale block. Returns False if there is none."""
+        if not self._stale:
+            return False
+        low = next(iter(self._stale))
+        at, count, weight = bisect_left(self._bounds, low), 0, 0
+        for key in self._records.keys(low, self._bounds[at + 1]):
+            if weight >= BLOCK_WEIGHT:
+                self._bounds.insert(at + 1, key)
+                self._counts.insert(at + 1, 0)
+                self._weights.insert(at + 1, 0)
+                self._stale.add(key)
+                break
+            count += 1
+            weight += KEY_WEIGHT + len(key)
+        self._stale.remove(low)
+        self._counts[at], self._weights[at] = count, weight
+        self._drop_if_empty(at)
+        return True
 
     def added(self, keys: Iterable[bytes]) -> None:
         """Record that these keys were created."""
-        if self._keys is not None:
-            for key in keys:
-                self._keys.add(key)
+        for key in keys:
+            at = bisect_right(self._bounds, key) - 1
+            self._counts[at] += 1
+            self._weights[at] += KEY_WEIGHT + len(key)
+            if self._weights[at] > 2 * BLOCK_WEIGHT:
+                self._stale.add(self._bounds[at])
 
     def removed(self, key: bytes) -> None:
         """Record that a key was deleted."""
-        if self._keys is not None:
-            self._keys.remove(key)
+        self.removed_all([key])
 
     def removed_all(self, keys: list[bytes]) -> None:
-        """Record that many keys were deleted."""
-        if self._keys is not None and len(keys) > len(self._keys) // 16:
-            gone = set(keys)
-            self._keys = SortedList([key for key in self._keys if key not in gone])
-        else:
-            for key in keys:
-                self.removed(key)
+        """Record that these keys were deleted."""
+        keys, start = sorted(keys), 0
+        while start < len(keys):
+            at = bisect_right(self._bounds, keys[start]) - 1
+            end = bisect_left(keys, self._bounds[at + 1], start)
+            self._counts[at] -= end - start
+            self._weights[at] -= KEY_WEIGHT * (end - start) + sum(map(len, keys[start:end]))
+            self._drop_if_empty(at)
+            start = end
 
     def restored(self, records: Mapping[bytes, bytes | None]) -> None:
         """Update the index after records were undone, whether or not it had their changes."""
-        if self._keys is not None:
-            for key, value in records.items():
-                if key.startswith(LIVE):
-                    self._keys.discard(key)
-                    if value is not None:
-                        self._keys.add(key)
+        for key in records:
+            if key.startswith(LIVE):
+                self._stale.add(self._bounds[bisect_right(self._bounds, key) - 1])
+
+    def _drop_if_empty(self, at: int) -> None:
+        if at and not self._counts[at] and self._bounds[at] not in self._stale:
+            del self._bounds[at], self._counts[at], self._weights[at]
+
+    def _walk(self, low: bytes, high: bytes) -> int:
+        return sum(1 for _ in self._records.keys(low, high)) if low < high else 0

@@ -105,8 +105,8 @@ class Mvcc:
         self.records = KeyRecords(records, self.meter)
         self._sub = self._deleted_bytes = 0
         self._event_log = EventLog(self.records)
-        self._index = KeyIndex(self.records)
-        self.ranges = Ranges(self, self.records, self._index)
+        self.index = KeyIndex(self.records)
+        self.ranges = Ranges(self, self.records, self.index)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
 
@@ -162,7 +162,7 @@ class Mvcc:
         if self.head.refuses_writes or self.head.raised:
             return 0
         keys, cost = put_run(
-            self.head, self.records, self._event_log, self._index, operations, free_bytes, budget
+            self.head, self.records, self._event_log, self.index, operations, free_bytes, budget
         )
         self.meter.charge(cost)
         if self._written is not None:
@@ -311,7 +311,7 @@ class Mvcc:
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
         """Go back to an earlier head. `restored` are the records that the caller has undone."""
         self.head, self._sub, self._deleted_bytes = head, 0, 0
-        self._index.restored(self.records.undone(restored))
+        self.index.restored(self.records.undone(restored))
 
     def collect(self, events_max: int) -> int:
         """Delete at most `events_max` compacted events. Returns the number of events examined.
@@ -385,7 +385,7 @@ class Mvcc:
     def _delete_later(self, keys: list[bytes]) -> None:
         revision = self.head.revision + 1
         self.records.delete_later(keys, (revision, self._sub))
-        self._index.removed_all([LIVE + key for key in keys])
+        self.index.removed_all([LIVE + key for key in keys])
         self.head.add_change(encode(keys))
         self._sub += len(keys)
         if self._written is not None:
@@ -414,12 +414,12 @@ class Mvcc:
         self._event_log.append(revision, self._sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
-            self._index.removed(LIVE + key)
+            self.index.removed(LIVE + key)
             records.set(DEAD + key, encode(new_tip))
         else:
             records.set(LIVE + key, encode(Live(now, new_tip)))
             if live is None:
-                self._index.added((LIVE + key,))
+                self.index.added((LIVE + key,))
             if dead is not None:
                 records.remove(DEAD + key)
         self._attach(

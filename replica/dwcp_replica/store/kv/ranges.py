@@ -36,7 +36,7 @@ from dwcp_replica.store.layout import (
     key_value,
     stored_bytes,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, SEEK_UNITS
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
 from dwcp_replica.store.records import Reading
 
 if TYPE_CHECKING:
@@ -46,6 +46,9 @@ COUNTED_MAX: Final = 2000
 """Up to this many short keys are counted one by one."""
 COUNTED_PER_UNIT: Final = 4
 """Counting keys without their values is this much cheaper than reading them."""
+
+EDGE_KEYS: Final = 20
+"""About how many keys a count from the index passes."""
 
 HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
@@ -202,8 +205,11 @@ class Ranges:
         low, high = bounds(LIVE, key, range_end)
         if not use_index:
             return self._count(low, high)
-        self._keys.meter.charge(SEEK_UNITS)
-        return self._index.count(low, high)
+        count = self._count_in_index(low, high)
+        # The index passes some keys at both ends. Which ones differs between members.
+        self._keys.seek()
+        self._keys.meter.charge(min(count, EDGE_KEYS) // COUNTED_PER_UNIT)
+        return count
 
     def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read the newest version of one key, which needs no sorting and no limit."""
@@ -239,10 +245,14 @@ class Ranges:
             count += 1
             work += 1 + len(key) // SCANNED_KEY_BYTES_PER_UNIT * COUNTED_PER_UNIT
             if work > COUNTED_MAX:
-                count = self._index.count(low, high)
+                count = self._count_in_index(low, high)
                 break
         self._keys.meter.charge(work // COUNTED_PER_UNIT)
         return count
+
+    def _count_in_index(self, low: bytes, high: bytes) -> int:
+        with self._keys.meter.paused():  # members differ in how much the index has to read
+            return self._index.count(low, high)
 
     def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         span = request.key, request.range_end, request.revision

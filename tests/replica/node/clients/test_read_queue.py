@@ -59,6 +59,19 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
     await asyncio.wait(tasks)
 
 
+async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_queue, "SLICE_S_MAX", 0.0)
+    monkeypatch.setattr(read_queue, "INDEX_PAUSE_S", 0.001)
+    store = Store(GENESIS)
+    for number in range(500):
+        store.key_store.execute(PutRequest(b"%d" % number), 0)
+    task = asyncio.create_task(ReadQueue(store).refresh_index())
+    await until(lambda: not store.key_store.keys.index._stale, what="all keys are counted")
+    assert sum(store.key_store.keys.index._counts) == 500
+    task.cancel()
+    await asyncio.wait([task])
+
+
 async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> None:
     queue = ReadQueue(Store(GENESIS))
     first = [_query(b"a", n) for n in range(QUERIES_PER_CLIENT_MAX)]

@@ -1,0 +1,71 @@
+"""The index counts like a walk over all keys, and keeps only a few of them."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dwcp.wire.operations import DeleteRangeRequest, PutRequest, RangeRequest
+from dwcp_replica.store.kv import index, mvcc, ranges
+from dwcp_replica.store.layout import LIVE, after
+from dwcp_replica.store.records import MemoryRecords
+from support.store.key_store import make, run
+
+KEY = st.integers(0, 30).map(lambda number: LIVE + bytes([number]))
+STEP = st.tuples(st.sampled_from(["add", "remove", "undo", "count", "refresh"]), KEY, KEY)
+
+
+@given(st.lists(STEP, max_size=40))
+def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]]) -> None:
+    records = MemoryRecords()
+    counter = index.KeyIndex(records)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(index, "BLOCK_WEIGHT", 2 * index.KEY_WEIGHT)
+        for step, low, high in [*steps, ("count", LIVE, after(LIVE))]:
+            existing = list(records.keys(low, high)) if low < high else []
+            if step == "count":
+                assert counter.count(low, high) == len(existing)
+            elif step == "refresh":
+                counter.refresh()
+            elif step == "add":
+                keys = {LIVE + bytes([n]) for n in range(low[1], high[1])} - set(existing)
+                for key in keys:
+                    records.set(key, b"")
+                counter.added(keys)
+            else:
+                for key in existing:
+                    records.remove(key)
+                if step == "remove":
+                    counter.removed_all(existing)
+                else:
+                    counter.restored(dict.fromkeys(existing))
+
+
+def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
+    records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
+    counter = index.KeyIndex(records)
+    assert counter.count(LIVE, after(LIVE)) == 0
+    records.update(dict.fromkeys(keys, b""))
+    counter.added(keys)
+    assert counter.count(keys[10], keys[-10]) == 4980
+    assert 200 < len(counter._bounds) < 400
+    counter.removed_all(keys)
+    assert counter._bounds == [LIVE, after(LIVE)]
+
+
+def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Passing the long keys of a delete that is not finished is work that the store meters."""
+    monkeypatch.setattr(ranges, "COUNTED_MAX", 0)
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    store, _ = make()
+    for key in (b"a", b"b" * 500, b"c" * 500, b"d" * 500):
+        run(store, PutRequest(key))
+    run(store, DeleteRangeRequest(b"b", b"e"))
+    assert store.keys.records.has_pending
+    costs = set()
+    for _ in range(2):
+        before = store.meter.used
+        assert run(store, RangeRequest(b"a", b"b", count_only=True)).count == 1
+        costs.add(store.meter.used - before)
+    assert len(costs) == 1
