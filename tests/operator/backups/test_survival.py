@@ -56,7 +56,7 @@ KINDS = {
     0x18: (KEPT, "document settings"),
     0x19: (CHANGED, "frontiers of documents"),
     0x1A: (DROPPED, "votes for frontiers"),
-    0x1B: (KEPT, "the lists of a large delete, which the new cluster completes"),
+    0x1B: (CHANGED, "the lists of a large delete, which the new cluster completes"),
     0x1D: (DROPPED, "the members' reports of their disks"),
     0x1F: (KEPT, "users and roles"),
 }
