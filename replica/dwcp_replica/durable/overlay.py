@@ -47,7 +47,8 @@ class Overlay:
     def keys(self, low: bytes, high: bytes | None, *, reverse: bool) -> Iterator[bytes]:
         """The keys in [low, high), in order. Removed records are left out, and cost nothing."""
         values = self.values
-        if self._order is None or len(self._fresh) > len(self._order):
+        # Sorting all keys again is faster than inserting more than a few of them.
+        if self._order is None or len(self._fresh) > len(values) // 16:
             self._order = SortedList([key for key, value in values.items() if value is not None])
         else:
             for key in self._fresh:

@@ -15,9 +15,10 @@ are the exception (pending_deletes.py): their events share blocks by their place
 from __future__ import annotations
 
 import struct
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Final
 
 from dwcp_replica.store.layout import block_key, delete_block_key, event_key, event_place
@@ -82,24 +83,30 @@ class EventLog:
 
     def insert(self, events: Mapping[Position, bytes]) -> None:
         """Add events of a large delete, in any order."""
-        self._edit(events, are_new=True)
+        blocks: defaultdict[Position, dict[int, bytes]] = defaultdict(dict)
+        for (revision, sub), event in events.items():
+            if len(event) > BLOCK_EVENT_BYTES_MAX:
+                self._records.set(event_key(revision, sub), event)
+            else:
+                blocks[revision, sub // BLOCK_REVISIONS][sub % BLOCK_REVISIONS] = event
+        for place, new in blocks.items():
+            key = delete_block_key(*place)
+            old = _events_in(self._records.get(key) or _EMPTY)
+            self._records.set(key, _block_of(list(map(new.get, range(BLOCK_REVISIONS), old))))
 
     def replace(self, changes: Mapping[Position, bytes]) -> None:
         """Replace existing events by smaller ones. Empty bytes delete an event."""
-        self._edit(changes, are_new=False)
-
-    def _edit(self, changes: Mapping[Position, bytes], *, are_new: bool) -> None:
         blocks: dict[bytes, list[bytes]] = {}
         for position, event in changes.items():
             key, index = _slot(*position)
             if key not in blocks:
                 blocks[key] = _events_in(self._records.get(key) or _EMPTY)
-            if len(event) <= BLOCK_EVENT_BYTES_MAX if are_new else blocks[key][index]:
+            if blocks[key][index]:
                 blocks[key][index] = event
             else:
                 self._store(event_key(*position), event)
         for key, events in blocks.items():
-            self._store(key, _extended(_EMPTY, 0, events) if any(events) else b"")
+            self._store(key, _block_of(events) if any(events) else b"")
 
     def _in_blocks(self, start: int, end: int) -> Iterator[tuple[Position, bytes]]:
         """The events in blocks, for the revisions in [start, end)."""
@@ -141,6 +148,10 @@ def _event_in(block: bytes, index: int) -> bytes:
 
 def _events_in(block: bytes) -> list[bytes]:
     return [block[start:end] for start, end in pairwise(_OFFSETS.unpack_from(block))]
+
+
+def _block_of(events: Sequence[bytes]) -> bytes:
+    return _OFFSETS.pack(*accumulate(map(len, events), initial=_OFFSETS.size)) + b"".join(events)
 
 
 def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:

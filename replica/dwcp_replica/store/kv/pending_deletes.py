@@ -23,7 +23,7 @@ from heapq import merge
 from itertools import filterfalse, islice
 from typing import Any, Final, TypeVar
 
-from sortedcontainers import SortedDict
+from sortedcontainers import SortedDict, SortedList
 
 from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps
@@ -101,8 +101,10 @@ class KeyRecords:
         self._event_log = EventLog(records)
         self._lists: Any = SortedDict()
         """The lists by their record keys. Empty bytes stand for a finished key."""
-        self._pending: Any = SortedDict()
+        self._pending: dict[bytes, bytes] = {}
         """For each pending key, the record key of its list."""
+        self._order: Any = None
+        """The pending keys in order, once a read of an old revision has needed them."""
         self._gaps = _Gaps()
         self.digest = records.digest
         stored = records.scan(PENDING, after(PENDING))
@@ -144,7 +146,9 @@ class KeyRecords:
         stored = self._records.scan(low, high, reverse=reverse)
         if kind == DEAD and low < high:
             end = high[1:] if high.startswith(DEAD) else None
-            keys = self._pending.irange(low[1:], end, inclusive=(True, False), reverse=reverse)
+            if self._order is None:
+                self._order = SortedList(self._pending)
+            keys = self._order.irange(low[1:], end, inclusive=(True, False), reverse=reverse)
             derived = ((DEAD + key, self._tombstone(key)) for key in keys)
             return merge(stored, derived, reverse=reverse)
         if kind == EVENT and len(low) == _EVENT_KEY_BYTES:
@@ -292,12 +296,12 @@ class KeyRecords:
 
     def _finish(self, listed: Iterable[tuple[Position, bytes]], bytes_max: int = UNLIMITED) -> int:
         """Finish keys, until their size is `bytes_max`. Returns their size."""
-        get, event_at = self._records.get, self._event_log.get
+        get, event_at, pending = self._records.get, self._event_log.get, self._pending
         removed: dict[bytes, bytes] = {}
         tombstones: dict[bytes, bytes] = {}
         events: dict[Position, bytes] = {}
         lists: dict[bytes, list[bytes]] = {}
-        size_bytes = 0
+        name, keys, first, size_bytes = b"", [b""], 0, 0
         for position, key in listed:
             record_key = LIVE + key
             data = removed[record_key] = get(record_key) or b""
@@ -308,9 +312,10 @@ class KeyRecords:
             tombstones[DEAD + key] = encode(((*position, tip.place[2] + 1), jump, further))
             if now.lease:
                 removed[ATTACHED + signed(now.lease) + key] = b""
-            if (name := self._pending[key]) not in lists:
-                lists[name] = self._lists[name].copy()
-            lists[name][position[1] - int.from_bytes(name[-4:], "big")] = b""
+            if pending[key] != name:
+                name = pending[key]
+                keys, first = lists.setdefault(name, self._lists[name].copy()), event_place(name)[1]
+            keys[position[1] - first] = b""
             size_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
             if size_bytes >= bytes_max:
                 break
@@ -343,7 +348,11 @@ class KeyRecords:
             self._pending.pop(key, None)
         self._pending.update(joined)
         if not self._pending:
-            self._gaps = _Gaps()
+            self._gaps, self._order, self._pending = _Gaps(), None, {}  # a dict never shrinks
+        elif self._order is not None:
+            for key in left:
+                self._order.discard(key)
+            self._order.update(joined)
         return [*left, *joined]
 
     def undone(self, restored: Mapping[bytes, bytes | None]) -> Mapping[bytes, bytes | None]:
