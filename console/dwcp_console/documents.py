@@ -33,7 +33,7 @@ from dwcp.crdt import (
     Transaction,
     conflicts,
 )
-from dwcp.crdt.graph import FORGOTTEN, Graph
+from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import MapObject, SequenceObject
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
@@ -237,7 +237,9 @@ class _Seen:
             return elements
         numbers = []
         for operation, offset in map(self.sequence.name, elements):
-            number = graph.numbers.get(self.graph.hashes[operation], FORGOTTEN)
+            number = graph.numbers.get(self.graph.hashes[operation])
+            if number is None:
+                number = graph.row_with(self.graph.dot(operation))
             if offset >= sequence.count_of(number):
                 raise errors.Refused(Code.OUT_OF_RANGE, TOO_OLD)
             numbers.append(sequence.element(number, offset))

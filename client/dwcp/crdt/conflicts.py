@@ -233,7 +233,7 @@ def _conflict(document: Document, path: Path, register: Register) -> Conflict:
     graph = document.graph
     candidates = []
     for number, value in register.ordered():
-        lamport, author, name = graph.order(number)
+        lamport, author, _, name = graph.order(number)
         candidates.append(Candidate(plain(value), author, name, lamport))
     replaced = register.base()
     base = None if replaced is None else plain(register.history[replaced][0])

@@ -9,6 +9,9 @@ An image can replace any part of the history that contains its own predecessors.
 the image does not cover merges on top of it, however old the version that it was made on. For that,
 a check that needs a forgotten operation is left out: no image makes a valid operation invalid.
 
+An image drops most hashes, so a predecessor may be known by its dot only. A lying author can give
+two operations one dot. Such a predecessor is therefore used for merging, but never for a check.
+
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. Nothing of it stays, and it is not tried again until the document is next loaded.
 """
@@ -27,7 +30,7 @@ from msgspec import Struct
 
 from dwcp.crdt.coverage import dot_of, dots_in, session_of, stamp_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
-from dwcp.crdt.graph import FORGOTTEN, Graph, Links
+from dwcp.crdt.graph import FORGOTTEN, NO_HASH, Graph, Links
 from dwcp.crdt.image import content_bytes, decode_image, encode_image
 from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.crdt.objects import Object, Orders
@@ -129,7 +132,7 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self) -> bytes:
-        """Compute the image at the frontier. All replicas get the same bytes. Raises Refused."""
+        """Compute the image at the frontier. All replicas get the same digest. Raises Refused."""
         return Document(self.name, self.rules).build_image(self.last, self.operations)
 
 
@@ -144,7 +147,7 @@ class _Unseen:
     def __contains__(self, number: object) -> bool:
         if not isinstance(number, int) or number >= self._graph.floor:
             return number in self._concurrent
-        dot = self._graph.dots[number]
+        dot = self._graph.dot(number)
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
 
@@ -305,23 +308,46 @@ class Document:
         """The first predecessor that has not arrived."""
         numbers, coverage = self.graph.numbers, self.graph.coverage
         for at, name in enumerate((*body.heads, *body.names)):
-            start = at * DOT_BYTES
-            if name not in numbers and not coverage.covers(body.dots[start : start + DOT_BYTES]):
+            if name in numbers or name == NO_HASH:
+                continue
+            if not coverage.covers(body.dots[at * DOT_BYTES : (at + 1) * DOT_BYTES]):
                 return name
         return None
 
     def _predecessors(self, body: OperationHeader) -> list[int]:
-        """The numbers of an operation's predecessors, of which none is missing. Raises Refused."""
+        """An operation's predecessors by their hashes. None may be missing. Raises Refused."""
         graph, numbers = self.graph, []
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
-            if number is None or graph.dots[number] != dot:
+            if number is None or graph.dot(number) != dot:
                 # A false dot that is covered must count as forgotten even here, where we know
                 # better. A replica that lacks the operation could not tell, and would differ.
-                if not graph.coverage.covers(dot):
+                if name != NO_HASH and not graph.coverage.covers(dot):
                     raise Refused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
             numbers.append(number)
+        return numbers
+
+    def _with_dots(self, body: OperationHeader, by_hash: list[int]) -> list[int]:
+        """Complete the predecessors with those that only their dots identify."""
+        if FORGOTTEN not in by_hash:
+            return by_hash
+        graph, numbers = self.graph, list(by_hash)
+        past: dict[bytes, int] | None = None
+        for at, dot in enumerate(dots_in(body)):
+            if by_hash[at] != FORGOTTEN:
+                continue
+            if graph.coverage.covers(dot):
+                number = graph.row_with(dot)
+            else:
+                # The author has a newer image. Only the operation's own past is the same on all
+                # replicas: any other operation with this dot may or may not have arrived.
+                if past is None:
+                    past = graph.past_by_dot(one for one in by_hash if one != FORGOTTEN)
+                number = past.get(dot, FORGOTTEN)
+            # As in `_check_links`: a removed client must not reach what came after its epoch.
+            if number != FORGOTTEN and graph.links(number).epoch <= body.epoch:
+                numbers[at] = number
         return numbers
 
     def _hold(self, name: bytes, operation: Operation, reason: bytes | int) -> Received:
@@ -374,23 +400,25 @@ class Document:
 
     def _merge(self, name: bytes, operation: Operation, body: OperationBody) -> None:
         """Validate and apply an operation. All predecessors must be here."""
-        numbers = self._predecessors(body)
-        links = self._check_links(operation.author, body, numbers)
-        names = [len(self.graph), *numbers]
+        by_hash = self._predecessors(body)
+        numbers = self._with_dots(body, by_hash)
+        links = self._check_links(operation.author, body, by_hash, numbers)
         try:
             # All edits are checked before the first is applied, so a refusal changes nothing.
-            self._state.check(body.edits, names)
+            self._state.check(body.edits, [len(self.graph), *by_hash])
         except (BadEdit, BadValue) as error:
             raise Refused("edit", str(error)) from None
-        number = self._record(name, operation, body, numbers, links)
-        self._state.apply(body.edits, names, lambda: _Unseen(self.graph, number, body))
+        number = self._record(name, operation, body, by_hash, links)
+        self._state.apply(body.edits, [number, *numbers], lambda: _Unseen(self.graph, number, body))
 
-    def _check_links(self, author: bytes, body: OperationBody, numbers: Sequence[int]) -> Links:
+    def _check_links(
+        self, author: bytes, body: OperationBody, numbers: Sequence[int], with_dots: Sequence[int]
+    ) -> Links:
         """Check that counter, lamport and epoch follow from the predecessors."""
         graph = self.graph
-        parents = [graph.links(number) for number in numbers if number != FORGOTTEN]
+        parents = [graph.links(number) for number in with_dots if number != FORGOTTEN]
         lamport = 1 + max((parent.lamport for parent in parents), default=0)
-        if len(parents) < len(numbers):
+        if FORGOTTEN in numbers:
             lamport = max(lamport, min(body.lamport, graph.image_lamport + 1))
         if body.previous > len(numbers):
             raise Refused("links", "`previous` refers to no operation")
@@ -475,7 +503,7 @@ class Document:
         operation = Operation(signer.public_key, encoded, sig)
         self._check_size(operation)
         numbers = self._predecessors(body)
-        links = self._check_links(signer.public_key, body, numbers)
+        links = self._check_links(signer.public_key, body, numbers, self._with_dots(body, numbers))
         self._record(operation.hash(), operation, body, numbers, links)
         return operation
 

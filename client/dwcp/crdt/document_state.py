@@ -202,7 +202,8 @@ class DocumentState:
         elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
         for reference, offset, count in edit.ranges:
             if (first := _element(elements, (reference, offset), names)) is not None:
-                elements.delete(first, count)
+                # A reference by dot is not checked, and must stay within its operation.
+                elements.delete(first, min(count, elements.count_of(names[reference]) - offset))
 
 
 class _Removals:

@@ -8,21 +8,26 @@ Everything that replicas must agree on uses `order` and `rank`, which are the sa
 
 Operations below `floor` are the rows of an image. They have no edges, and no operation above the
 floor precedes them, so no search has to look there. The image's other operations are FORGOTTEN.
+
+Most rows have NO_HASH, because a hash is many times the size of a keystroke. Their dots name them.
 """
 
 from __future__ import annotations
 
 import heapq
 from array import array
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from msgspec import Struct
 
+from dwcp.crdt.columns import Column
 from dwcp.crdt.coverage import Coverage, author_of, dot_in, make_dot, session_of, stamp_of
 from dwcp.wire.documents.operations import STAMP_MAX
-from dwcp.wire.signing import Count, Hash, PublicKey, digest
+from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
@@ -30,10 +35,15 @@ _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
 
 FORGOTTEN: Final = -1
 """Stands for the number of an operation that the image covers, but has no row for."""
-Order = tuple[int, bytes, bytes]
-"""(lamport, author, hash): a total order in which each operation comes after its predecessors."""
-Rank = tuple[bytes, int, bytes]
-"""(author, counter, hash): the order of siblings in a sequence."""
+NO_HASH: Final = ZERO_HASH
+"""Stands for a hash that an image has dropped, in its row and in operations that refer to it."""
+Order = tuple[int, bytes, bytes, bytes]
+"""(lamport, author, dot, hash): a total order that puts an operation after its predecessors.
+
+The hash decides only between equal dots, so an image can drop the other hashes.
+"""
+Rank = tuple[bytes, int, bytes, bytes]
+"""(author, counter, dot, hash): the order of siblings in a sequence."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,23 +60,30 @@ class Links:
 class Table(Struct, frozen=True, array_like=True):
     """An image's rows by number, in columns, and what it knows about all its operations.
 
-    `author` and `session` contain positions in `authors` and `sessions`. `is_minimal` means that
-    the image has no recent operations, so that another compaction would free nothing.
+    `hashes` are those of the rows in `hashed`. `author` and `session` contain positions in
+    `authors` and `sessions`. `is_minimal` means that the image has no recent operations, so that
+    another compaction would free nothing.
     """
 
+    hashed: Column
     hashes: tuple[Hash, ...]
     authors: tuple[PublicKey, ...]
-    author: tuple[Count, ...]
-    counter: tuple[Count, ...]
-    lamport: tuple[Count, ...]
-    epoch: tuple[Count, ...]
+    author: Column
+    counter: Column
+    lamport: Column
+    epoch: Column
     sessions: tuple[bytes, ...]
-    session: tuple[Count, ...]
-    stamp: tuple[Count, ...]
+    session: Column
+    stamp: Column
     coverage: Coverage
     lamport_max: Count
     compactions: Count
     is_minimal: bool
+
+    def __post_init__(self) -> None:
+        columns = self.author, self.counter, self.lamport, self.epoch, self.session, self.stamp
+        if len(set(map(len, columns))) != 1 or len(self.hashed) != len(self.hashes):
+            raise ValueError("the columns of a table differ in length")
 
 
 class Graph:
@@ -80,7 +97,6 @@ class Graph:
         self.compactions = 0
         self.is_minimal = True
         self.hashes: list[bytes] = []
-        self.dots: list[bytes] = []
         self.numbers: dict[bytes, int] = {}
         self.parents: list[tuple[int, ...]] = []
         self.heads: dict[int, None] = {}
@@ -91,6 +107,11 @@ class Graph:
         self._counter = array("q")
         self._lamport = array("q")
         self._epoch = array("q")
+        self._sessions: list[bytes] = []
+        self._session_numbers: dict[bytes, int] = {}
+        self._session = array("q")
+        self._stamp = array("q")
+        self._rows_by_dot = array("q")  # sorted at the first use: readers never need it
         # for each author, the first operation with each counter
         self._chains: list[dict[int, int]] = []
         self._latest: list[int] = []
@@ -108,17 +129,36 @@ class Graph:
         """Return an operation's author, counters and epoch."""
         author = self._authors[self._author[number]]
         counter, lamport = self._counter[number], self._lamport[number]
-        return Links(author, counter, lamport, self._epoch[number], self.dots[number])
+        return Links(author, counter, lamport, self._epoch[number], self.dot(number))
+
+    def dot(self, number: int) -> bytes:
+        """Return an operation's dot."""
+        return dot_in(self._sessions[self._session[number]], self._stamp[number])
+
+    def row_with(self, dot: bytes) -> int:
+        """The first row of the image that has this dot, or FORGOTTEN."""
+        if len(self._rows_by_dot) < self.floor:
+            by_stamp = sorted(range(self.floor), key=self._stamp.__getitem__)
+            self._rows_by_dot = array("q", sorted(by_stamp, key=self._session.__getitem__))
+        rows = self._rows_by_dot
+        wanted = self._session_numbers.get(session_of(dot), -1), stamp_of(dot)
+        at = bisect_left(rows, wanted, key=lambda row: (self._session[row], self._stamp[row]))
+        return rows[at] if at < len(rows) and self.dot(rows[at]) == dot else FORGOTTEN
+
+    def past_by_dot(self, tips: Iterable[int]) -> dict[bytes, int]:
+        """The `past` of these operations by dot. Among equal dots, the lowest hash counts."""
+        numbers = sorted(self.past(tips), key=self.hashes.__getitem__, reverse=True)
+        return {self.dot(number): number for number in numbers}
 
     def order(self, number: int) -> Order:
         """The operation's position in the total order. The last writer has the highest one."""
         author = self._authors[self._author[number]]
-        return self._lamport[number], author, self.hashes[number]
+        return self._lamport[number], author, self.dot(number), self.hashes[number]
 
     def rank(self, number: int) -> Rank:
         """The sort key of the operation's elements among siblings in a sequence."""
         author = self._authors[self._author[number]]
-        return author, self._counter[number], self.hashes[number]
+        return author, self._counter[number], self.dot(number), self.hashes[number]
 
     def latest(self, author: bytes) -> int | None:
         """The number of this author's operation with the highest counter, or None."""
@@ -130,7 +170,7 @@ class Graph:
         return list(self._latest)
 
     def newest_in_session(self, dot: bytes) -> int | None:
-        """The number of the operation with the highest stamp in this dot's session, or None."""
+        """The operation after the image with the highest stamp in this dot's session, or None."""
         return self._newest_in.get(session_of(dot))
 
     def last_stamp(self, dot: bytes) -> int:
@@ -140,7 +180,7 @@ class Graph:
         and a clock that is behind must not make a new edit look that old.
         """
         newest = self.newest_in_session(dot)
-        stamp = -1 if newest is None else stamp_of(self.dots[newest])
+        stamp = -1 if newest is None else self._stamp[newest]
         others = min(self._highest_stamps.get(author_of(dot), -1), _FOLLOWED_STAMP_MAX)
         return max(stamp, others, self.coverage.last_stamp(dot))
 
@@ -167,11 +207,16 @@ class Graph:
         assert name not in self.numbers, "an operation is added once"
         number = len(self.hashes)
         self.hashes.append(name)
-        self.dots.append(links.dot)
-        self._note_stamp(author_of(links.dot), stamp_of(links.dot))
-        before = self.newest_in_session(links.dot)
-        if before is None or self.dots[before] < links.dot:
-            self._newest_in[session_of(links.dot)] = number
+        session, stamp = session_of(links.dot), stamp_of(links.dot)
+        if session not in self._session_numbers:
+            self._session_numbers[session] = len(self._sessions)
+            self._sessions.append(session)
+        self._session.append(self._session_numbers[session])
+        self._stamp.append(stamp)
+        self._note_stamp(author_of(session), stamp)
+        before = self._newest_in.get(session)
+        if before is None or self._stamp[before] < stamp:
+            self._newest_in[session] = number
         self.numbers[name] = number
         self.parents.append(tuple(parents))
         for parent in parents:
@@ -205,12 +250,12 @@ class Graph:
         if known == len(self._authors):
             self._authors.append(author)
             self._chains.append({})
-            self._latest.append(len(self._author))
+            self._latest.append(FORGOTTEN)
         return known
 
     def _note_author(self, author: int, number: int, counter: int) -> None:
         """Record an author's operation. Two with the same counter are an equivocation."""
-        if counter > self._counter[self._latest[author]]:
+        if self._latest[author] == FORGOTTEN or counter > self._counter[self._latest[author]]:
             self._latest[author] = number
         if (earlier := self._chains[author].setdefault(counter, number)) == number:
             return
@@ -262,20 +307,32 @@ class Graph:
                     stack.append(parent)
         return seen
 
-    def table(self, rows: Sequence[int], coverage: Coverage) -> Table:
-        """Export the table of the next image, with a row for each of these operations."""
-        dots = [self.dots[number] for number in rows]
-        sessions = {one: at for at, one in enumerate(dict.fromkeys(map(session_of, dots)))}
+    def table(self, rows: Sequence[int], hashed: Collection[int], coverage: Coverage) -> Table:
+        """Export the table of the next image, with a row for each of these operations.
+
+        Those in `hashed` keep their hashes. So do those whose dot is not unique, which happens
+        only if their author lies.
+        """
+
+        def column(numbers: Sequence[int]) -> Column:
+            return Column.of([numbers[row] for row in rows])
+
+        dots = [(self._session[row], self._stamp[row]) for row in rows]
+        uses = Counter(dots)
+        kept = [at for at, row in enumerate(rows) if row in hashed or uses[dots[at]] > 1]
+        kept = [at for at in kept if self.hashes[rows[at]] != NO_HASH]
+        sessions = {one: at for at, one in enumerate(dict.fromkeys(one for one, _ in dots))}
         return Table(
-            tuple(self.hashes[number] for number in rows),
+            Column.of(kept),
+            tuple(self.hashes[rows[at]] for at in kept),
             tuple(self._authors),
-            tuple(self._author[number] for number in rows),
-            tuple(self._counter[number] for number in rows),
-            tuple(self._lamport[number] for number in rows),
-            tuple(self._epoch[number] for number in rows),
-            tuple(sessions),
-            tuple(sessions[session_of(dot)] for dot in dots),
-            tuple(map(stamp_of, dots)),
+            column(self._author),
+            column(self._counter),
+            column(self._lamport),
+            column(self._epoch),
+            tuple(self._sessions[one] for one in sessions),
+            Column.of([sessions[one] for one, _ in dots]),
+            column(self._stamp),
             coverage,
             max(self.image_lamport, max(self._lamport, default=0)),
             self.compactions + 1,
@@ -286,11 +343,17 @@ class Graph:
     def of(cls, table: Table, frontier: Iterable[int]) -> Graph:
         """Make a graph of deleted operations, in which `frontier` are the heads."""
         graph = cls()
-        for number, name in enumerate(table.hashes):
-            author = table.authors[table.author[number]]
-            counter, lamport = table.counter[number], table.lamport[number]
-            dot = dot_in(table.sessions[table.session[number]], table.stamp[number])
-            graph.add(name, (), Links(author, counter, lamport, table.epoch[number], dot))
+        graph._author, graph._counter = table.author.numbers(), table.counter.numbers()
+        graph._lamport, graph._epoch = table.lamport.numbers(), table.epoch.numbers()
+        graph._session, graph._stamp = table.session.numbers(), table.stamp.numbers()
+        graph._sessions = list(table.sessions)
+        graph._session_numbers = {session: at for at, session in enumerate(table.sessions)}
+        graph.hashes, graph.parents = [NO_HASH] * len(table.stamp), [()] * len(table.stamp)
+        for author in table.authors:
+            graph._number_of(author)
+        for number, name in zip(table.hashed.numbers(), table.hashes, strict=True):
+            graph.hashes[number], graph.numbers[name] = name, number
+            graph._note_author(graph._author[number], number, graph._counter[number])
         for session, (_, last) in table.coverage.sessions.items():
             graph._note_stamp(author_of(session), last)
         graph.coverage, graph.image_lamport = table.coverage, table.lamport_max

@@ -6,6 +6,9 @@ edit can need: deleted elements, replaced values, and who contributed what. For 
 only what is still visible. Its size therefore depends on the content, and not on the history.
 
 Operations are numbers in the image's own table, which has a row only for those that are needed.
+A row keeps its hash only if something still names the operation by it: the heads, each author's
+next operation, and the values in a conflict. The members' agreement on the digest replaces all
+other hashes, and all signatures.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dwcp.crdt.columns import Column
 from dwcp.crdt.coverage import Coverage
 from dwcp.crdt.document_state import DocumentState
 from dwcp.crdt.graph import Graph, Table
@@ -31,15 +35,21 @@ from dwcp.crdt.objects import (
 )
 from dwcp.crdt.sequence import SequenceImage
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.documents.operations import MAX_HEADS, Add, Discard, Edit, Insert, Kind
+from dwcp.wire.documents.frontiers import compress_image, decompress_image
+from dwcp.wire.documents.operations import MAX_DEPTH, MAX_HEADS, Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
 
 _SUM_MAX: Final = 2**62
 """A counter's contribution has 64 bits. A larger sum takes several."""
-_ROW_BYTES: Final = 400
+_ROW_BYTES: Final = 160
+_ENTRY_BYTES: Final = 400
 _OBJECT_BYTES: Final = 800
 _ELEMENT_BYTES: Final = 12
-"""About what a row of the table, an object, and an element of a sequence take in memory."""
+_NUMBER_BYTES: Final = 8
+"""About what these take in memory: a row of the table, its hash or a member of a set, an object, an
+element of a sequence, and a number in a column."""
+MEMORY_BYTES_MAX: Final = 2**30
+"""An image that would take more is not decoded. That is four times the share of all documents."""
 
 
 class ObjectImage(Struct, frozen=True, array_like=True):
@@ -49,7 +59,7 @@ class ObjectImage(Struct, frozen=True, array_like=True):
     """
 
     kind: Kind
-    touched: tuple[Count, ...]
+    touched: Column = Column()
     amounts: tuple[tuple[Count, int], ...] = ()
     writes: tuple[tuple[Count, Any, tuple[Count, ...], bool], ...] = ()
     members: tuple[tuple[Any, tuple[Count, ...], tuple[Count, ...]], ...] = ()
@@ -70,22 +80,36 @@ _decode: Callable[[bytes], Image] = decoder_of(Image)
 
 def encode_image(graph: Graph, state: DocumentState) -> bytes:
     """Encode the document's current state as the next image."""
-    coverage = graph.coverage.extended(graph.dots[graph.floor :])
-    root = _Pruner(graph, coverage).image(state.root)
+    coverage = graph.coverage.extended(map(graph.dot, range(graph.floor, len(graph))))
+    pruner = _Pruner(graph, coverage)
+    root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]
-    rows = sorted({*heads, *graph.latest_of_all(), *_operations(root)})
+    hashed = {*heads, *graph.latest_of_all(), *pruner.writers}
+    rows = sorted(hashed | _operations(root))
     numbers = {number: at for at, number in enumerate(rows)}
-    table = graph.table(rows, coverage)
+    table = graph.table(rows, hashed, coverage)
     image = Image(tuple(numbers[head] for head in heads), table, _renumbered(root, numbers))
-    return msgspec.msgpack.encode(image)
+    return compress_image(msgspec.msgpack.encode(image))
 
 
 def decode_image(data: bytes) -> tuple[Graph, DocumentState, int]:
-    """Decode an image, and estimate its bytes in memory. Raises msgspec.DecodeError."""
-    image = _decode(data)
+    """Decode an agreed image, and estimate its bytes in memory. Raises msgspec.DecodeError."""
+    try:
+        return _load(decompress_image(data))
+    except (ValueError, IndexError, OverflowError, RecursionError) as error:
+        raise msgspec.DecodeError(f"the image is not valid: {error}") from None
+
+
+def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
+    image = _decode(encoded)
+    size_bytes = 2 * len(encoded) + _size_bytes(image.root, MAX_DEPTH)
+    size_bytes += _ROW_BYTES * len(image.table.stamp) + _ENTRY_BYTES * len(image.table.hashes)
+    if size_bytes > MEMORY_BYTES_MAX:
+        raise ValueError(f"it would take more than {MEMORY_BYTES_MAX} bytes of memory")
     graph = Graph.of(image.table, image.frontier)
     state = DocumentState(Orders(graph.order, graph.rank), graph.floor)
-    return graph, state, 2 * len(data) + _ROW_BYTES * len(graph) + _fill(state.root, image.root)
+    _fill(state.root, image.root)
+    return graph, state, size_bytes
 
 
 def content_bytes(edits: Iterable[Edit]) -> int:
@@ -101,7 +125,7 @@ def content_bytes(edits: Iterable[Edit]) -> int:
         if isinstance(edit, Insert):
             size_bytes += _ELEMENT_BYTES * len(edit.content)
         elif isinstance(edit, Add | Discard):
-            size_bytes += _ROW_BYTES
+            size_bytes += _ENTRY_BYTES
     return size_bytes + _OBJECT_BYTES * max(0, len(objects) - 1)
 
 
@@ -110,11 +134,15 @@ class _Pruner:
 
     def __init__(self, graph: Graph, coverage: Coverage) -> None:
         self._graph, self._coverage = graph, coverage
+        self.writers: set[int] = set()
+        """The operations whose writes count. Any of them can become part of a conflict."""
 
     def image(self, item: Object) -> ObjectImage:
-        touched = self._merged(item.touched)
+        merged = self._merged(item.touched)
+        touched = Column.of(merged)
         match item:
             case Register():
+                self.writers.update(item.writes)
                 return ObjectImage(item.kind, touched, writes=self._writes(item))
             case Counter():
                 return ObjectImage(item.kind, touched, amounts=tuple(self._amounts(item)))
@@ -126,8 +154,8 @@ class _Pruner:
                 return ObjectImage(item.kind, touched, members=members)
             case SequenceObject():
                 sequence = item.elements.image(self._graph.floor)
-                owners = set(sequence.owner).intersection(item.touched)
-                touched = tuple(sorted(owners.union(touched)))
+                owners = set(sequence.owner.numbers()).intersection(item.touched)
+                touched = Column.of(sorted(owners.union(merged)))
                 return ObjectImage(
                     item.kind, touched, sequence=sequence if sequence.owner else None
                 )
@@ -141,12 +169,12 @@ class _Pruner:
 
     def _used(self, items: Iterable[Object]) -> tuple[ObjectImage, ...]:
         images = (self.image(item) for item in items)
-        return tuple(image for image in images if image != ObjectImage(image.kind, ()))
+        return tuple(image for image in images if image != ObjectImage(image.kind))
 
     def _group(self, number: int) -> bytes | int:
         """Old operations of one session count as one: who saw the newest has seen them all."""
         is_old = number < self._graph.floor
-        return self._coverage.group(self._graph.dots[number]) if is_old else number
+        return self._coverage.group(self._graph.dot(number)) if is_old else number
 
     def _merged(self, numbers: Iterable[int]) -> tuple[int, ...]:
         """The newest operation of each group."""
@@ -182,11 +210,11 @@ class _Pruner:
 
 def _operations(image: ObjectImage) -> set[int]:
     """The operations that an object's image refers to."""
-    numbers = {*image.touched, *dict(image.amounts), *(write[0] for write in image.writes)}
+    numbers = {*image.touched.numbers(), *dict(image.amounts), *(one[0] for one in image.writes)}
     for _, added, removed in image.members:
         numbers.update(added, removed)
     if image.sequence is not None:
-        numbers.update(image.sequence.owner)
+        numbers.update(image.sequence.owner.numbers())
     return numbers.union(*(_operations(child) for _, kinds in image.children for child in kinds))
 
 
@@ -194,14 +222,17 @@ def _renumbered(image: ObjectImage, numbers: dict[int, int]) -> ObjectImage:
     def new(old: Iterable[int]) -> tuple[int, ...]:
         return tuple(numbers[number] for number in old)
 
+    def column(old: Column) -> Column:
+        return Column.of(new(old.numbers()))
+
     sequence = image.sequence
     return ObjectImage(
         image.kind,
-        new(image.touched),
+        column(image.touched),
         tuple((numbers[number], amount) for number, amount in image.amounts),
         tuple((numbers[n], value, new(over), counts) for n, value, over, counts in image.writes),
         tuple((value, new(added), new(removed)) for value, added, removed in image.members),
-        None if sequence is None else replace(sequence, owner=new(sequence.owner)),
+        None if sequence is None else replace(sequence, owner=column(sequence.owner)),
         tuple(
             (key, tuple(_renumbered(child, numbers) for child in kinds))
             for key, kinds in image.children
@@ -209,10 +240,22 @@ def _renumbered(image: ObjectImage, numbers: dict[int, int]) -> ObjectImage:
     )
 
 
-def _fill(item: Object, image: ObjectImage) -> int:
-    """Load an object. Returns about how many bytes it takes besides its values."""
-    item.touched.extend(image.touched)
-    size_bytes = _OBJECT_BYTES
+def _size_bytes(image: ObjectImage, depth: int) -> int:
+    """About what an object takes in memory besides its values. Raises ValueError if too deep."""
+    if depth < 0:
+        raise ValueError("its maps are nested too deeply")
+    size_bytes = _OBJECT_BYTES + _ENTRY_BYTES * len(image.members)
+    size_bytes += _NUMBER_BYTES * len(image.touched)
+    if (sequence := image.sequence) is not None:
+        size_bytes += _ELEMENT_BYTES * sum(sequence.lengths)
+        size_bytes += 2 * _NUMBER_BYTES * len(sequence.owner)
+    children = (child for _, kinds in image.children for child in kinds)
+    return size_bytes + sum(_size_bytes(child, depth - 1) for child in children)
+
+
+def _fill(item: Object, image: ObjectImage) -> None:
+    """Load an object."""
+    item.touched = image.touched.numbers()
     match item:
         case Register():
             for operation, value, over, counts in image.writes:
@@ -225,11 +268,9 @@ def _fill(item: Object, image: ObjectImage) -> int:
         case SetObject():
             for value, added, removed in image.members:
                 item.restore(value, added, removed)
-            size_bytes += _ROW_BYTES * len(image.members)
         case SequenceObject() if image.sequence is not None:
-            item.elements.load(image.sequence)
-            size_bytes += _ELEMENT_BYTES * item.elements.elements
+            item.restore(image.sequence)
         case MapObject():
             for key, kinds in image.children:
-                size_bytes += sum(_fill(item.child(key, child.kind), child) for child in kinds)
-    return size_bytes
+                for child in kinds:
+                    _fill(item.child(key, child.kind), child)

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, Literal, assert_never, cast
 
-from dwcp.crdt.sequence import ElementSequence, Ranker
+from dwcp.crdt.sequence import ElementSequence, Ranker, SequenceImage
 from dwcp.crdt.values import Value, canonical, plain
 from dwcp.wire.documents.operations import Kind
 
@@ -270,7 +270,20 @@ class SequenceObject(Object):
     def __init__(self, kind: Literal["list", "text"], orders: Orders) -> None:
         super().__init__(orders)
         self.kind = kind
-        self.elements = ElementSequence("" if kind == "text" else (), orders.rank)
+        self._elements = ElementSequence("" if kind == "text" else (), orders.rank)
+        self._unloaded: SequenceImage | None = None
+
+    def restore(self, image: SequenceImage) -> None:
+        """Start from an image. Its tree is built at the first edit: a reader doesn't need it."""
+        self._unloaded = image
+
+    @property
+    def elements(self) -> ElementSequence:
+        """The elements, for editing."""
+        if self._unloaded is not None:
+            self._elements.load(self._unloaded)
+            self._unloaded = None
+        return self._elements
 
     def _retain(self, operations: Container[int]) -> bool:
         for operation in self.touched:
@@ -280,7 +293,7 @@ class SequenceObject(Object):
 
     def view(self) -> Value:
         """The text, or the list of values."""
-        content = self.elements.content()
+        content = self._elements.content() if self._unloaded is None else self._unloaded.content
         return content if self.kind == "text" else plain(content)
 
 

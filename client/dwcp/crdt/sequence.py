@@ -3,7 +3,7 @@
 The elements form a tree: each is the left or right child of another. Reading the tree in order
 gives the sequence (section 3). A new element after L becomes L's right child if L has none.
 Otherwise it becomes the left child of the element that follows L, including deleted ones. Siblings
-are sorted by the (author, counter, hash, offset) of their operations. All replicas thus get the
+are sorted by the (author, counter, dot, hash, offset) of their operations. All replicas get the
 same order, and texts that two people type at the same time are not mixed letter by letter.
 
 A replica numbers the elements in the order in which they arrive. Usually element e+1 is the right
@@ -28,25 +28,47 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any
 
 from msgspec import Struct
 
+from dwcp.crdt.columns import Column
 from dwcp.crdt.spans import SPAN_ELEMENTS_MAX, Content, Span, Spans
 from dwcp.wire.signing import Count
 
 Ranker = Callable[[int], Any]
 """Maps an operation's local number to the sort key of its elements among siblings."""
 ROOT_ELEMENT = 0
+_VISIBLE, _FLAT = 1, 2
 
 
 class SequenceImage(Struct, frozen=True, array_like=True):
-    """A sequence as data: spans (start, length, content, is flat), insertions, `_parents`."""
+    """A sequence as data, in columns.
 
-    spans: tuple[tuple[Count, Count, Any, bool], ...]
-    first: tuple[Count, ...]
-    owner: tuple[Count, ...]
-    parents: tuple[tuple[Count, Count, bool], ...]
+    - `content` is all that is visible, so a reader needs nothing else.
+    - `starts`, `lengths` and `flags` describe the spans, in reading order.
+    - `first` and `owner` describe the insertions.
+    - `children`, `distances` and `rights` describe `_parents`. A distance is child minus parent.
+    """
+
+    content: str | tuple[Any, ...]
+    starts: Column
+    lengths: tuple[Count, ...]
+    flags: bytes
+    first: Column
+    owner: Column
+    children: Column
+    distances: tuple[int, ...]
+    rights: bytes
+
+    def __post_init__(self) -> None:
+        if not (
+            len(self.starts) == len(self.lengths) == len(self.flags)
+            and len(self.first) == len(self.owner)
+            and len(self.children) == len(self.distances) == len(self.rights)
+        ):
+            raise ValueError("the columns of a sequence differ in length")
 
 
 class ElementSequence:
@@ -83,7 +105,9 @@ class ElementSequence:
 
     def content(self) -> Content:
         """The visible content, in order."""
-        parts = [span.content for span in self._spans if span.content is not None]
+        return self._join_content([one.content for one in self._spans if one.content is not None])
+
+    def _join_content(self, parts: list[Content]) -> Content:
         if isinstance(self._empty, str):
             return "".join(parts)
         return tuple(item for part in parts for item in part)
@@ -223,9 +247,18 @@ class ElementSequence:
                 spans[-1] = joined
                 continue
             spans.append(span)
-        first = tuple(bounds[index] - shift for index, shift in shifts.items())
-        owner = tuple(self._owner[index] for index in shifts)
-        return SequenceImage(tuple(spans), first, owner, tuple(sorted(parents)))
+        parents.sort()
+        return SequenceImage(
+            self._join_content([content for _, _, content, _ in spans if content is not None]),
+            Column.of([span[0] for span in spans]),
+            tuple(span[1] for span in spans),
+            bytes(_VISIBLE * (span[2] is not None) + _FLAT * span[3] for span in spans),
+            Column.of([bounds[index] - shift for index, shift in shifts.items()]),
+            Column.of([self._owner[index] for index in shifts]),
+            Column.of([child for child, _, _ in parents]),
+            tuple(child - parent for child, parent, _ in parents),
+            bytes(right for _, _, right in parents),
+        )
 
     def _siblings_of_old(self, old_end: int) -> set[int]:
         """Recent elements whose place depends on an old sibling's rank. They become flat, too."""
@@ -272,35 +305,40 @@ class ElementSequence:
     def load(self, image: SequenceImage) -> None:
         """Import an image. The sequence must be new."""
         assert not self.elements, "only a new sequence loads an image"
-        self._first.extend(image.first)
-        self._owner.extend(image.owner)
-        self._parents = {child: (parent, right) for child, parent, right in image.parents}
-        count = 1 + sum(span[1] for span in image.spans)
-        self._span_of, self._visible, self._flat = (
-            [None] * count,
-            bytearray(count),
-            bytearray(count),
-        )
-        # parents first: flat spans in reading order, and then the others by number
-        for start, length, content, is_flat in sorted(
-            image.spans, key=lambda s: 0 if s[3] else s[0]
+        self._first, self._owner = image.first.numbers(), image.owner.numbers()
+        places = zip(image.children.numbers(), image.distances, image.rights, strict=True)
+        self._parents = {
+            child: (child - distance, bool(right)) for child, distance, right in places
+        }
+        count = 1 + sum(image.lengths)
+        self._span_of = [None] * count
+        self._visible, self._flat = bytearray(count), bytearray(count)
+        spans, flat, recent, position = [], [], [], 0
+        for start, length, flags in zip(
+            image.starts.numbers(), image.lengths, image.flags, strict=True
         ):
-            parent, right = self._parents.get(start, (start - 1, True))
-            lefts, rights = self._depth(parent)
-            elements = tuple(content) if isinstance(content, list) else content
-            span = Span(start, length, elements, lefts + (not right), rights + right)
-            self._span_of[start : span.end] = [span] * length
-            self._visible[start : span.end] = bytes([content is not None]) * length
-            self._flat[start : span.end] = bytes([is_flat]) * length
+            span, end = Span(start, length, None, 0, 0), start + length
+            spans.append(span)
+            self._span_of[start:end] = [span] * length
+            if flags & _VISIBLE:
+                span.content = image.content[position : position + length]
+                self._visible[start:end] = b"\x01" * length
+                self._anchors.append((position, start))
+                position += length
+            if flags & _FLAT:
+                self._flat[start:end] = b"\x01" * length
+                flat.append(span)
+            else:
+                recent.append(span)
+        self._anchors.append((position, count))
         self._was_visible = self._visible.copy()
-        last: Span | None = None
-        for start, _, content, _ in image.spans:
-            if content is not None:
-                self._anchors.append((len(self), start))
-            self._spans.insert_after(last, self._span(start))
-            last = self._span(start)
-        self._anchors.append((len(self), count))
-        for child, parent, right in image.parents:
+        # parents first: flat spans in reading order, and then the others by number
+        for span in flat + sorted(recent, key=attrgetter("start")):
+            parent, right = self._parents.get(span.start) or (span.start - 1, True)
+            lefts, rights = self._depth(parent)
+            span.lefts, span.rights = lefts + (not right), rights + right
+        self._spans.fill(spans)
+        for child, (parent, right) in self._parents.items():
             self._adopt(child, parent, right=right)
 
     # the tree

@@ -178,6 +178,24 @@ class Spans:
         """The first span, or None."""
         return self.first.spans[0] if self.first.spans else None
 
+    def fill(self, spans: list[Span]) -> None:
+        """Put these spans into an empty list. That is much faster than inserting each."""
+        nodes: list[Any] = []
+        for at in range(0, len(spans), LEAF_SPANS_MAX):
+            leaf = Leaf() if nodes else self.first
+            leaf.spans = spans[at : at + LEAF_SPANS_MAX]
+            leaf.lefts, leaf.rights = _shallowest(leaf.spans)
+            for span in leaf.spans:
+                span.leaf = leaf
+                if span.content is not None:
+                    leaf.visible += span.length
+            if nodes:
+                leaf.before, nodes[-1].after = nodes[-1], leaf
+            nodes.append(leaf)
+        while len(nodes) > 1:
+            nodes = [Branch(nodes[at : at + FANOUT_MAX]) for at in range(0, len(nodes), FANOUT_MAX)]
+        self._root = nodes[0] if nodes else self.first
+
     def insert_after(self, left: Span | None, span: Span) -> None:
         """Insert a span after `left`, or at the start."""
         leaf = self.first if left is None else left.leaf

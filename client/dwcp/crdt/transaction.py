@@ -402,8 +402,8 @@ class Transaction:
             numbers = {n for item in place.ordered(keys[-1]) for n in item.contributors()}
             numbers.discard(self._number)
             # By stamp, as other replicas compare them. A liar's stamps need not rise.
-            dots = self._graph.dots
-            newest = {session_of(dots[n]): n for n in sorted(numbers, key=dots.__getitem__)}
+            dots = sorted((self._graph.dot(number), number) for number in numbers)
+            newest = {session_of(dot): number for dot, number in dots}
             for number in newest.values():
                 self._reference(number)
 

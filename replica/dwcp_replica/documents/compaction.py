@@ -13,11 +13,17 @@ from typing import Final
 
 from dwcp.crdt import Document, Refused
 from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
+from dwcp.wire.members.volume import MIB
 
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""
 WORTH_BYTES: Final = 1_048_576
 """Operations of this size in memory are due at any age: about 750 small ones."""
+IDLE_WORTH_BYTES: Final = WORTH_BYTES // 8
+"""This size is enough once nobody edits the document: about 100 small operations."""
+IDLE_S: Final = 60.0
+IDLE_S_PER_MIB: Final = 10.0
+"""How long that takes. It grows with the image's size in memory, as the work of compacting does."""
 STALLED_ROUNDS: Final = 4
 """After this many rounds without agreement, a member tries half as many operations."""
 
@@ -30,17 +36,22 @@ class Due:
     wanted: int
 
 
-def due(document: Document, old: int, durable: int, used: float, rounds: int) -> Due | None:
+def due(
+    document: Document, old: int, durable: int, used: float, rounds: int, idle_s: float = 0.0
+) -> Due | None:
     """Find out what is due, or return None if nothing is.
 
     The graph's first `old` operations have reached their age, and the first `durable` are on disk.
-    `used` is the used part of the documents' share. `rounds` have passed without agreement.
+    `used` is the used part of the documents' share. `rounds` have passed without agreement, and
+    `idle_s` without a change of the document.
     """
     graph, size_bytes = document.graph, document.operations_bytes
     # An image costs as much as the content, so a large document collects more edits first.
     is_large = size_bytes >= max(WORTH_BYTES, document.image_bytes // 4)
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
-    count = durable if is_large or is_needed else min(old, durable)
+    is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
+    is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
+    count = durable if is_large or is_needed or is_finished else min(old, durable)
     operations = count - graph.floor
     # A failed operation is not in the graph, so our image could differ from those of the others.
     if document.failed or not count or operations < 0 or (not operations and graph.is_minimal):

@@ -26,6 +26,7 @@ from dwcp.crdt import (
 from dwcp.crdt import coverage as coverage_module
 from dwcp.crdt import document as document_module
 from dwcp.crdt.coverage import Coverage
+from dwcp.wire.documents.frontiers import decompress_image
 from dwcp.wire.documents.operations import Add, decode_operation_body
 from dwcp.wire.signing import ZERO_HASH, Scope
 from support.crdt.costly import operation as first_operation
@@ -116,7 +117,7 @@ class Campaign:
         self.image = first.image_input(heads).image()
         other = self.members[1]
         if other.image == first.image and all(head in other.graph for head in heads):
-            assert other.image_input(heads).image() == self.image, "members make the same image"
+            assert other.image_input(heads).image() == self.image, "the members' images differ"
         self.follow(first)
 
     def follow(self, replica: Document) -> None:
@@ -385,7 +386,7 @@ def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) 
         outbox.add(edit.operation)
         member.receive(edit.operation)
         member.collect(member.heads)
-        sizes.append(len(member.image or b""))
+        sizes.append(len(decompress_image(member.image or b"")))
     for operation in outbox.unsafe():
         assert member.receive(operation).outcome == "known"
     assert member.view() == {"runs": 40}

@@ -103,7 +103,9 @@ def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
     with pytest.raises(Refused, match="not here yet"):
         a.collect([b"u" * 32])
     a.collect([second.hash()])
-    a.collect([first.hash()])
+    with pytest.raises(Refused):
+        a.collect([first.hash()])
+    a.collect([second.hash()])
     assert (a.heads, a.view(), a.compactions) == ([second.hash()], {"text": "21"}, 2)
 
 

@@ -48,7 +48,7 @@ async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> N
 
 @pytest.mark.slow
 async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster(tmp_path) as here:
         async with here.client(0) as ann:
@@ -57,6 +57,9 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
                 typed(mine, f"{number} ")
             await mine.safe()
             assert await frontier_of(ann, "notes") is None
+            monkeypatch.setattr(compaction, "IDLE_WORTH_BYTES", 10_000)
+            monkeypatch.setattr(compaction, "IDLE_S", 0.5)
+            await until(lambda: mine.document.compactions, what="idle", seconds=30)
             await ann.set_document_settings(DocumentSettings((), 1))
             await collected(here)
             images = {

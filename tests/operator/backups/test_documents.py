@@ -12,6 +12,7 @@ import pytest
 
 from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
 from dwcp.wire.backup import (
     FORMAT,
@@ -27,7 +28,7 @@ from dwcp.wire.backup import (
     framed,
 )
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
-from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
 from dwcp.wire.envelope import Batch, batch_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import DocumentRequest
@@ -128,9 +129,10 @@ def endless() -> list[Holding]:
     """An image with a write that replaces itself. No next image can be computed from it."""
     (holding,) = has(copy("ab", compacted=2))
     writes = (0, None, (0,), True), (1, None, (), True)
-    root = ObjectImage("map", (), children=(("x", (ObjectImage("lww", (0,), writes=writes),)),))
-    image = msgspec.structs.replace(msgspec.msgpack.decode(holding.image, type=Image), root=root)
-    return [replace(holding, image=msgspec.msgpack.encode(image))]
+    register = ObjectImage("lww", Column.of([0]), writes=writes)
+    image = msgspec.msgpack.decode(decompress_image(holding.image or b""), type=Image)
+    image = msgspec.structs.replace(image, root=ObjectImage("map", children=(("x", (register,)),)))
+    return [replace(holding, image=compress_image(msgspec.msgpack.encode(image)))]
 
 
 LIES: dict[str, Callable[[], list[Holding] | None]] = {

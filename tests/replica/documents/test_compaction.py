@@ -28,6 +28,16 @@ def test_edits_are_due_by_age_by_size_or_for_lack_of_room(monkeypatch: pytest.Mo
     assert due(notes, old=0, durable=18, used=0, rounds=0) == Due(18, 18)
 
 
+def test_the_edits_of_a_finished_session_are_due_after_a_pause() -> None:
+    notes = edited(130)
+    assert due(notes, 0, 130, 0, 0, idle_s=59) is None
+    assert due(notes, 0, 130, 0, 0, idle_s=60) == Due(130, 130)
+    assert due(edited(20), 0, 20, 0, 0, idle_s=3600) is None
+    notes.image_bytes = 100 * 2**20
+    assert due(notes, 0, 130, 0, 0, idle_s=999) is None
+    assert due(notes, 0, 130, 0, 0, idle_s=1000) == Due(130, 130)
+
+
 def test_a_document_without_edits_is_compacted_only_once_more() -> None:
     notes = edited(3)
     notes.collect(notes.heads)

@@ -34,7 +34,8 @@ def genuine_frames() -> dict[str, list[bytes]]:
     for member in range(4):
         world.lies[member] = note
     doc = document()
-    for text in ("one", "x" * 200_000, *("y" * 200_000 for _ in range(12))):
+    noise = Random(1).randbytes  # compression would make an image of one part otherwise
+    for text in ("one", *(noise(45_000).hex() + "y" * 110_000 for _ in range(13))):
         with doc.edit(signers(2)[0], epoch=0) as edit:
             edit.insert("body", 0, text)
         assert edit.operation is not None

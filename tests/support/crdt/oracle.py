@@ -35,7 +35,7 @@ class Event:
     operation: bytes
     at: int
     edit: Edit
-    order: tuple[int, bytes, bytes]
+    order: tuple[int, bytes, int, int, bytes]
 
 
 class Oracle:
@@ -52,7 +52,7 @@ class Oracle:
                 if all(parent in self.past for parent in parents):
                     del waiting[name]
                     self.past[name] = set(parents).union(*(self.past[p] for p in parents))
-                    order = (body.lamport, operation.author, name)
+                    order = (body.lamport, operation.author, body.session, body.stamp, name)
                     self.events += [Event(name, at, e, order) for at, e in enumerate(body.edits)]
 
     def before(self, first: Event, second: Event) -> bool:

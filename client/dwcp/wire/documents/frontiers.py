@@ -9,6 +9,7 @@ it.
 
 from __future__ import annotations
 
+import zlib
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -17,6 +18,10 @@ from dwcp.wire.documents.operations import DocumentName
 from dwcp.wire.signing import Count, Hash, digest
 
 FRONTIER_HEADS_MAX: Final = 64
+IMAGE_BYTES_MAX: Final = 268_435_456
+"""The limit of an image, compressed or not: 256 MiB."""
+COMPRESSION_RATIO_MAX: Final = 16
+"""An image is decompressed before its digest is known, so a liar must not get that for free."""
 
 
 class Frontier(Struct, frozen=True, array_like=True):
@@ -62,6 +67,37 @@ class FrontierResponse(Struct, frozen=True, array_like=True, tag="frontier"):
     frontier: Frontier | None = None
 
 
+def compress_image(encoded: bytes) -> bytes:
+    """The form in which an image is stored and sent. It may differ between versions of zlib."""
+    image = zlib.compress(encoded)
+    if len(encoded) > COMPRESSION_RATIO_MAX * len(image):
+        compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)  # at least one bit per byte
+        image = compressor.compress(encoded) + compressor.flush()
+    return image
+
+
+def decompress_image(image: bytes) -> bytes:
+    """Undo `compress_image`. Raises ValueError if the data is invalid, too dense, or padded."""
+    decompressor = zlib.decompressobj()
+    bytes_max = min(COMPRESSION_RATIO_MAX * len(image), IMAGE_BYTES_MAX)
+    try:
+        encoded = decompressor.decompress(image, bytes_max + 1)
+    except zlib.error as error:
+        raise ValueError(str(error)) from None
+    if len(encoded) > bytes_max or not decompressor.eof:
+        raise ValueError("the data is incomplete, or expands too much")
+    # Padding leaves the digest as it is, and would stay on our disk.
+    if decompressor.unused_data or len(image) > len(encoded) * 5 // 4 + 64:
+        raise ValueError("the data is padded")
+    return encoded
+
+
 def image_digest(image: bytes) -> bytes:
-    """The digest that identifies an image: 32 bytes."""
-    return digest("document-image", image)
+    """The digest that identifies an image, however it was compressed: 32 bytes.
+
+    Data that cannot be decompressed has a digest that no image has.
+    """
+    try:
+        return digest("document-image", decompress_image(image))
+    except ValueError:
+        return digest("document-no-image", image)

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.frontiers import IMAGE_BYTES_MAX
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.members.links import Frame
 from dwcp.wire.signing import (
@@ -39,7 +40,6 @@ PARTS: Final = 64
 VERSIONS_MAX: Final = 2048
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
-IMAGE_BYTES_MAX: Final = 268_435_456
 MAY_NOT_READ: Final = "this client may not read the document"
 
 AnyName = Annotated[str, Meta(max_length=256)]

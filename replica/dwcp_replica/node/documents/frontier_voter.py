@@ -81,6 +81,14 @@ class Ages:
         self._saved = saved
         self._marks: dict[str, deque[tuple[float, bytes]]] = {}
         self._generations: dict[str, int] = {}
+        self._changes: dict[str, tuple[bytes, float]] = {}
+
+    def idle_s(self, document: Document, now_s: float) -> float:
+        """For how long the calls since this member's start have seen the same version."""
+        version, since_s = self._changes.get(document.name, (b"", now_s))
+        if version != document.graph.state():
+            version, since_s = self._changes[document.name] = document.graph.state(), now_s
+        return now_s - since_s
 
     def _of(self, name: str) -> deque[tuple[float, bytes]]:
         return self._marks.setdefault(name, deque(self._saved.get(name, ())))
@@ -158,7 +166,8 @@ class FrontierVoter:
             old = self._ages.count_old(document, now_s, retention_s)
             durable = documents.count_durable(document)
             rounds = self._attempts.get(document.name, _Attempt()).rounds
-            due = compaction.due(document, old, durable, used, rounds)
+            idle_s = self._ages.idle_s(document, now_s)
+            due = compaction.due(document, old, durable, used, rounds, idle_s)
             if due is not None and document.name not in behind:
                 work.append((document, due))
             if (marks := self._ages.mark(document, now_s, retention_s)) is not None:

@@ -273,7 +273,7 @@ class TestLiars:
         honest, b = document(), document()
         first, second = typed(honest, 1), typed(honest, 1)
         for number in range(HELD_PER_AUTHOR_MAX):
-            past = number.to_bytes(32, "big")
+            past = (number + 1).to_bytes(32, "big")
             body = OperationBody("notes", 0, 1, 2, 0, (past,), (), 0, 0, b"x" * 20, ())
             data = msgspec.msgpack.encode(body)
             signer = signers(8)[2]
