@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Final, Generic, TypeVar
 
 from msgspec.structs import replace
@@ -17,7 +16,6 @@ from dwcp import errors
 from dwcp.results import Header
 from dwcp.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
 from dwcp.wire.codes import Code
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import digest
 from dwcp_gateway.backend import Backend
@@ -31,9 +29,6 @@ _SORTED_BY: Final[dict[str, Callable[[KeyValue], bytes | int]]] = {
     "MOD": lambda kv: kv.mod_revision,
     "VALUE": lambda kv: kv.value,
 }
-_decode_rows: Final[Callable[[bytes], list[tuple[bytes, int, int, int, memoryview, int]]]] = (
-    decoder_of(list[tuple[bytes, int, int, int, memoryview, int]])
-)
 _Part = TypeVar("_Part")
 
 
@@ -126,7 +121,7 @@ async def _try_pages(
     if page.next_key:
         pages.more, length = True, pages.count
         pages.count = before + page.count if known is None else known
-        after = _decode_rows(page.kvs)[-1][0] + b"\0"
+        after = decode_kvs(page.kvs)[-1].key + b"\0"
         backend.counts[_rest_of(after, asked.range_end, revision)] = pages.count - length
         if len(backend.counts) > COUNTS_MAX:
             del backend.counts[next(iter(backend.counts))]
@@ -141,34 +136,37 @@ def _rest_of(key: bytes, range_end: bytes, revision: int) -> tuple[bytes, int]:
 def _protobuf_of(data: bytes) -> bytes:
     """Encode a page's keys as the field `kvs` of a RangeResponse.
 
-    Protobuf's library would copy each value three times.
+    Protobuf's library would build a message for each key, and copy each value three times.
     """
-    parts: list[bytes | memoryview] = []
-    for key, created, modified, version, value, lease in _decode_rows(data):
+    parts: list[bytes] = []
+    varint = _Varints()
+    for kv in decode_kvs(data):
+        key, value = kv.key, kv.value
         head = b"\n%b%b\x10%b\x18%b\x20%b" % (
-            _varint(len(key)),
+            varint[len(key)],
             key,
-            _varint(created),
-            _varint(modified),
-            _varint(version),
+            varint[kv.create_revision],
+            varint[kv.mod_revision],
+            varint[kv.version],
         )
         if value:
-            head += b"\x2a" + _varint(len(value))
-        tail = b"\x30" + _varint(lease) if lease else b""
-        parts += (b"\x12", _varint(len(head) + len(value) + len(tail)), head, value, tail)
+            head += b"\x2a" + varint[len(value)]
+        tail = b"\x30" + varint[kv.lease] if kv.lease else b""
+        parts += (b"\x12", varint[len(head) + len(value) + len(tail)], head, value, tail)
     return b"".join(parts)
 
 
-@lru_cache(maxsize=4096)
-def _varint(number: int) -> bytes:
-    """Protobuf's encoding of an int64."""
-    number &= 2**64 - 1
-    encoded = bytearray()
-    while number > 127:
-        encoded.append(number & 127 | 128)
-        number >>= 7
-    encoded.append(number)
-    return bytes(encoded)
+class _Varints(dict[int, bytes]):
+    """Protobuf's encodings of int64 numbers. Most numbers occur many times in a page."""
+
+    def __missing__(self, number: int) -> bytes:
+        rest, septets = number & (2**64 - 1), list[int]()
+        while rest > 127:
+            septets.append(rest & 127 | 128)
+            rest >>= 7
+        septets.append(rest)
+        encoded = self[number] = bytes(septets)
+        return encoded
 
 
 def _is_filtered(asked: RangeRequest) -> bool:

@@ -7,11 +7,11 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import Raw, structs
+from msgspec import Struct, structs
 
 from dwcp.wire.operations import (
     Failure,
@@ -30,6 +30,7 @@ from dwcp_replica.store.layout import (
     VERSION_OVERHEAD_BYTES,
     Live,
     Tip,
+    Version,
     bounds,
     decoder,
     encode,
@@ -64,8 +65,6 @@ TOMBSTONES_MAX: Final = 256
 EVENTS_MAX: Final = 8192
 """After that many tombstones, a read of the past looks at up to this many later events instead."""
 
-_Row = tuple[bytes, int, int, int, bytes | memoryview, int]
-"""The fields of a KeyValue. Its encoding is the same, and a tuple is faster."""
 _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "KEY": lambda kv: kv.key,
     "VERSION": lambda kv: kv.version,
@@ -74,9 +73,16 @@ _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "VALUE": lambda kv: kv.value,
 }
 _decode_live = decoder(Live)
-_decode_newest = decoder(tuple[tuple[int, int, int, memoryview, int], Raw])
-"""Decodes the fields of `Live.now`, and copies nothing."""
 _decode_dead = decoder(Tip)
+
+
+class _Newest(Struct, array_like=True, gc=False):
+    """A Live record without its tip, which takes most of the time to decode."""
+
+    now: Version
+
+
+_decode_newest = decoder(_Newest)
 
 
 def _is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
@@ -184,15 +190,16 @@ class Ranges:
         revision = request.revision if request.revision > 0 else self._keys.newest_revision
         left_bytes = SMALL_PAGE_BYTES if request.small else PAGE_BYTES
         length_max = min(request.limit, PAGE_KEYS_MAX) if request.limit > 0 else PAGE_KEYS_MAX
-        keys_only, rows = request.keys_only, list[_Row]()
-        for row in self._rows(request.key, request.range_end, revision):
-            key, value_bytes = row[0], len(row[4])
+        keys_only, rows = request.keys_only, list[tuple[bytes, int, int, int, bytes, int]]()
+        for key, one in self._versions(request.key, request.range_end, revision):
+            value, value_bytes = one.value, len(one.value)
             if keys_only:
-                value_bytes //= DROPPED_BYTES_PER_BYTE
+                value, value_bytes = b"", value_bytes // DROPPED_BYTES_PER_BYTE
             left_bytes -= len(key) + value_bytes + VERSION_OVERHEAD_BYTES
             if len(rows) == length_max or (left_bytes < 0 and (rows or request.small)):
                 break
-            rows.append((key, row[1], row[2], row[3], b"", row[5]) if keys_only else row)
+            # encoded like a KeyValue, and faster
+            rows.append((key, one.create_revision, one.mod_revision, one.version, value, one.lease))
         else:
             return PageResponse(encode(rows), len(rows))
         count = 0
@@ -256,8 +263,7 @@ class Ranges:
 
     def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         span = request.key, request.range_end, request.revision
-        rows = self._rows(*span, reverse=_is_reversed(request))
-        past = (KeyValue(*row[:4], bytes(row[4]), row[5]) for row in rows)
+        past = starmap(key_value, self._versions(*span, reverse=_is_reversed(request)))
         kvs, count, is_all = _gather(past, request)
         return kvs, count if is_all else self._count_at(*span)
 
@@ -267,12 +273,12 @@ class Ranges:
         count_now = self._count(low, high)
         removed = self._removed_since(revision, low, high, events_max=count_now)
         if removed is None:
-            return sum(1 for _ in self._rows(key, range_end, revision))
+            return sum(1 for _ in self._versions(key, range_end, revision))
         return count_now + sum(removed.values())
 
-    def _rows(
+    def _versions(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
-    ) -> Iterator[_Row]:
+    ) -> Iterator[tuple[bytes, Version]]:
         """The keys that existed at a revision, whether or not they still exist."""
         keys, moment = self._keys, (revision, LAST, LAST)
         records: Iterable[tuple[bytes, bytes]]
@@ -282,17 +288,15 @@ class Ranges:
             if (first := next(tombstones, None)) is not None:
                 tombstones = chain((first,), tombstones)
                 records = merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
+        version: Version | None
+        live_kind = LIVE[0]
         for record_key, data in records:
-            if record_key[0] == LIVE[0]:
-                (created, modified, number, value, lease), _ = _decode_newest(data)
-                if modified <= revision:
-                    yield record_key[1:], created, modified, number, value, lease
-                    continue
-                version = keys.version_at(_decode_live(data), moment)
-            else:
+            if record_key[0] != live_kind:
                 version = keys.before(_decode_dead(data).place, moment)
+            elif (version := _decode_newest(data).now).mod_revision > revision:
+                version = keys.version_at(_decode_live(data), moment)
             if version is not None:
-                yield record_key[1:], *structs.astuple(version)
+                yield record_key[1:], version
 
     def _tombstones(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool
