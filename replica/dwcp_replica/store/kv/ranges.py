@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice, starmap
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec import Struct, structs
 
@@ -22,13 +22,16 @@ from dwcp.wire.operations import (
     RangeResponse,
 )
 from dwcp_replica.store import failures
+from dwcp_replica.store.kv.event_log import Position
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
     LAST,
     LIVE,
     VERSION_OVERHEAD_BYTES,
+    Event,
     Live,
+    Place,
     Tip,
     Version,
     bounds,
@@ -37,11 +40,8 @@ from dwcp_replica.store.layout import (
     key_value,
     stored_bytes,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, Meter
 from dwcp_replica.store.records import Reading
-
-if TYPE_CHECKING:
-    from dwcp_replica.store.kv.mvcc import Mvcc
 
 COUNTED_MAX: Final = 2000
 """Up to this many short keys are counted one by one."""
@@ -154,10 +154,33 @@ def _gather(
     return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
 
+class _KeySpace(Protocol):
+    """What `Ranges` needs of `Mvcc`, which describes these methods."""
+
+    meter: Meter
+
+    @property
+    def newest_revision(self) -> int: ...
+
+    def seek(self) -> None: ...
+
+    def live(self, key: bytes) -> Live | None: ...
+
+    def scan(
+        self, low: bytes, high: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]: ...
+
+    def version_at(self, live: Live, moment: Place) -> Version | None: ...
+
+    def before(self, place: Place, moment: Place) -> Version | None: ...
+
+
 class Ranges:
     """The ranges of `keys`. Reading changes no state."""
 
-    def __init__(self, keys: Mvcc, records: Reading, index: KeyIndex) -> None:
+    def __init__(self, keys: _KeySpace, records: Reading, index: KeyIndex) -> None:
         self._keys = keys
         self._records = records
         self._index = index
