@@ -17,6 +17,7 @@ from dwcp.wire.operations import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
+    PageRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -71,6 +72,7 @@ def seen(store: KeyStore, rng: Random) -> Iterator[object]:
         order: Any = rng.choice(("NONE", "DESCEND"))
         limit = rng.choice((0, 1, 5))
         yield run(store, RangeRequest(low, high, limit=limit, revision=revision, sort_order=order))
+        yield run(store, PageRequest(low, high, limit=limit, revision=revision, count=True))
     yield [run(store, LeaseTimeToLiveRequest(lease, keys=True)).keys for lease in LEASES]
     yield run(store, HistoryRequest(rng.choice(KEYS)))
     start = (max(compacted, store.revision - rng.randrange(3)), rng.choice((0, 0, 3, 33)))
@@ -90,6 +92,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     monkeypatch.setattr(pending_deletes, "PASSED_MAX", seed % 3)
     monkeypatch.setattr(pending_deletes, "CUTS_MAX", 20)
     monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
+    monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
     def answers(at_once_max: int) -> list[object]:
         monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", at_once_max)
@@ -186,6 +189,15 @@ def test_checkpoints_are_due_during_a_large_delete(monkeypatch: pytest.MonkeyPat
         are_due.append(checkpoints.executed(0) is not None)
         log.apply()
     assert are_due == [True, False, True, False, True]
+
+
+def test_a_restored_store_completes_the_delete() -> None:
+    log = filled(1000, lease=1)
+    log.run(LeaseRevokeRequest(1))
+    log.store.key_store.keys.head.jump(10**15)
+    assert log.run(RangeRequest(*ALL))[0].count == 0
+    log.settle()
+    assert (stored_keys(log.store), log.quota.size_bytes) == (0, 0)
 
 
 def test_a_full_store_takes_the_next_put_after_a_large_delete(
