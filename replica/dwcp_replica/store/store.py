@@ -254,7 +254,8 @@ class Store:
         self.wall_ms = self.modes.wall_ms = batch.wall_ms
         keys.leases.set_time(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
-        self._housekeep("keys", partial(keys.advance, now_ms), is_due=keys.is_due(now_ms))
+        advance = partial(keys.advance, now_ms, is_idle=not batch.envelopes)
+        self._housekeep("keys", advance, is_due=keys.is_due(now_ms))
         self._housekeep(
             "sessions", partial(sessions.collect, now_ms), is_due=sessions.has_expired(now_ms)
         )

@@ -55,11 +55,11 @@ class Compactor:
         is_scheduled = self._scheduled(now_ms) > self._keys.head.compacted
         return is_scheduled or self._needs_mark(now_ms) or self.has_work
 
-    def advance(self, now_ms: int) -> None:
+    def advance(self, now_ms: int, *, is_idle: bool) -> None:
         """Begin an entry: follow the schedule, and delete one slice of keys and one of events."""
         keys, head = self._keys, self._keys.head
         for _ in range(URGENT_SLICES_MAX):
-            keys.records.finish_slice()
+            keys.records.finish_slice(is_short=not (is_idle or self._quota.is_nearly_full))
             if not (keys.records.has_pending and self._quota.is_nearly_full):
                 break
         if (revision := self._scheduled(now_ms)) > head.compacted:

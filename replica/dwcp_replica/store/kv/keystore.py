@@ -176,10 +176,13 @@ class KeyStore:
         """True if `advance` has more to do than to set the time."""
         return self.compactor.is_due(stamp_ms) or self.keys.head.full != self.quota.is_full
 
-    def advance(self, stamp_ms: int) -> None:
-        """Begin an entry: set the agreed time, compact, and raise or clear NOSPACE."""
+    def advance(self, stamp_ms: int, *, is_idle: bool = False) -> None:
+        """Begin an entry: set the agreed time, compact, and raise or clear NOSPACE.
+
+        `is_idle` means that the entry has no requests.
+        """
         self.leases.set_time(stamp_ms)
-        self.compactor.advance(stamp_ms)
+        self.compactor.advance(stamp_ms, is_idle=is_idle)
         self.quota.update_alarm()
 
     def save(self) -> None:

@@ -49,6 +49,8 @@ LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
 SLICE_KEYS_MAX: Final = 2048
 SLICE_BYTES_MAX: Final = 4 * 1024**2
+SHORT_SLICES_PER_SLICE: Final = 4
+"""An entry with requests finishes only a short slice, because its clients wait."""
 KEY_BYTE_WEIGHT: Final = 8
 """Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
 PASSED_MAX: Final = 8
@@ -285,9 +287,11 @@ class KeyRecords:
         if self._pending and low < high:
             self._gaps.mark(low, high, is_gap=True)
 
-    def finish_slice(self) -> None:
+    def finish_slice(self, *, is_short: bool = False) -> None:
         """Finish the oldest pending keys."""
-        self._finish(islice(self._listed(PENDING), SLICE_KEYS_MAX), SLICE_BYTES_MAX)
+        parts = SHORT_SLICES_PER_SLICE if is_short else 1
+        listed = islice(self._listed(PENDING), max(1, SLICE_KEYS_MAX // parts))
+        self._finish(listed, SLICE_BYTES_MAX // parts)
 
     def finish_events(self, positions: Iterable[Position]) -> None:
         """Finish the keys whose events have these positions."""

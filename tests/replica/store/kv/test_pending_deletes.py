@@ -156,6 +156,8 @@ def test_each_entry_finishes_one_slice_and_a_restarted_member_has_the_same_diges
     assert stored_keys(log.store) == 1000 - mvcc.AT_ONCE_KEYS_MAX
     log.apply()
     assert stored_keys(log.store) == 700 - mvcc.AT_ONCE_KEYS_MAX
+    log.run(RangeRequest(b"k"))
+    assert stored_keys(log.store) == 625 - mvcc.AT_ONCE_KEYS_MAX, "a request waits for fewer keys"
 
     log.store.commit()
     assert isinstance(log.store.storage, MemoryRecords)
