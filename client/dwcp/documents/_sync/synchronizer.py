@@ -406,6 +406,8 @@ class Documents:
             return
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
+        if self._cut_off:  # the log may have named an image before any member was connected
+            self._wakeup.set()
         for name in sorted(self._open):
             self._begin_sync(member, name)
             self._request_receipts(name)
