@@ -111,6 +111,7 @@ bench: setup-dev ## measure all marks of speed, about half an hour; writes bench
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write
 	@$(BIN)/python benchmarks/targets.py --write
 	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
+	@test ! -d ../shared/conformance/text_traces || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
 	@cd console && npm ci --no-audit --no-fund --silent

@@ -1,217 +1,375 @@
-"""Replays real editing traces with our documents and, for comparison, with pycrdt.
+"""The size of real editing sessions once they are compacted, and the time to open them.
 
-    python benchmarks/documents.py --traces DIR [--json FILE] [--write PAGE] [--only NAME]
+    PYTHONPATH=tests:benchmarks python benchmarks/documents.py [--only NAME] [--write]
 
-Each measurement runs in a process of its own, one after another: processor time of editing (one
-author's replica), of receiving (another replica takes all operations or updates, as bytes), and the
-resident memory that each of the two added. DIR holds traces as gzipped JSON (`patches`,
-`end_content`). pycrdt is measured if it is installed; it signs and verifies nothing, and counts
-positions in UTF-8 bytes, so it runs only the ASCII traces.
+Each session is replayed with one signed operation for each edit, at a person's pace by the clock
+of its stamps, and with pycrdt. One compaction then replaces all operations. That is the largest
+image there can be, because the next compaction forgets deleted text. Four members get the image
+and vote for it. New clients open it, each in a new process.
+
+With --live, the edits go through the cluster instead, and the members compact them by themselves.
 """
 
 from __future__ import annotations
 
-import argparse
+import asyncio
+import gc
 import gzip
-import importlib.metadata
-import importlib.util
 import json
-import platform
-import subprocess
-import sys
+import multiprocessing
+import os
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from importlib.metadata import version
+from itertools import accumulate, count
 from pathlib import Path
-from typing import Any
+from random import Random
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any, Final, TypeVar
 
-import msgspec
-import psutil
+import click
+import pycrdt
+from compare.results import ROOT, Mark, save
 
-from dwcp.crdt import Document, Rules
+from dwcp.client import Client
+from dwcp.crdt import Document, Operation, Transaction
+from dwcp.crdt.document import Rules
+from dwcp.crdt.image import encode_image
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.documents.operations import decode_operation
+from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.documents.compaction import IDLE_WORTH_BYTES
+from support.client.documents import Cluster, cluster
+from support.crdt.people import GENESIS, Members, signers
+from support.replica.wait import until
 
-Patches = list[list[Any]]
-BEGIN = "<!-- benchmark:begin -->"
-END = "<!-- benchmark:end -->"
+T = TypeVar("T")
+PAGE: Final = ROOT / "docs" / "reference" / "document-performance.md"
+BEGIN: Final = "<!-- benchmark:begin -->"
+END: Final = "<!-- benchmark:end -->"
+SIZE_RATIO_MAX: Final = 3
+OPEN_S_MAX: Final = 0.3
+LATER_EDITS: Final = 90
+"""About as many as members leave uncompacted in an idle document."""
+WAIT_S: Final = 600
 
 
 @dataclass(frozen=True)
-class Figures:
-    """CPU seconds, bytes on the wire, and added resident megabytes, for editing and receiving."""
+class Session:
+    """An editing session. Each step is (author, the steps before it, its patches)."""
 
-    trace: str
-    engine: str
-    edits: int
-    edit_s: float
-    receive_s: float
-    wire_bytes: int
-    edit_mb: float
-    receive_mb: float
-    equal: bool
+    name: str
+    steps: list[tuple[int, list[int], list[Any]]]
+    text: str
 
+    @classmethod
+    def read(cls, path: Path) -> Session:
+        trace = json.loads(gzip.decompress(path.read_bytes()))
+        if "txns" in trace:
+            steps = [(one["agent"], one["parents"], one["patches"]) for one in trace["txns"]]
+        else:
+            steps = [(0, [], [patch]) for patch in trace["patches"]]
+        return cls(path.name.removesuffix(".json.gz"), steps, trace["end_content"])
 
-class Everyone:
-    """Authors for a benchmark: all may write."""
+    @property
+    def has_one_author(self) -> bool:
+        return not any(author for author, _, _ in self.steps)
 
-    def may_write(self, *_: object) -> bool:
-        return True
+    def replay(self, new: Callable[[int], Any]) -> Any:
+        """Replay on one copy for each author. Returns a copy that has all edits."""
+        copies = [new(author) for author in range(1 + max(step[0] for step in self.steps))]
+        known: list[set[int]] = [set() for _ in copies]
+        updates = []
 
+        def bring(author: int, stack: list[int]) -> None:
+            missing = []
+            while stack:
+                if (number := stack.pop()) not in known[author]:
+                    known[author].add(number)
+                    missing.append(number)
+                    stack += self.steps[number][1]
+            for number in sorted(missing):
+                copies[author].receive(updates[number])
 
-def groups(patches: Patches, size: int) -> Iterator[Patches]:
-    return (patches[at : at + size] for at in range(0, len(patches), size))
-
-
-def new_document() -> Document:
-    return Document("trace", Rules(bytes(32), Ed25519Verifier(remembered_max=1), Everyone()))
-
-
-def dwcp_edit(patches: Patches, size: int) -> tuple[str, list[bytes], Any]:
-    document, signer = new_document(), Ed25519Signer(bytes(32))
-    for group in groups(patches, size):
-        with document.edit(signer, epoch=0) as transaction:
-            for position, deleted, inserted in group:
-                transaction.delete("text", position, deleted)
-                transaction.insert("text", position, inserted)
-    wire = [msgspec.msgpack.encode(operation) for operation in document.operations()]
-    return document.get("text", "text"), wire, document
-
-
-def dwcp_receive(wire: list[bytes]) -> tuple[str, Any]:
-    document = new_document()
-    for data in wire:
-        received = document.receive(decode_operation(data))
-        assert received.outcome == "applied", received
-    return document.get("text", "text"), document
+        for number, (author, parents, patches) in enumerate(self.steps):
+            bring(author, list(parents))
+            updates.append(copies[author].edit(patches))
+            known[author].add(number)
+        bring(0, list(range(len(updates))))
+        assert copies[0].text() == self.text, f"{self.name} ends with another text"
+        return copies[0]
 
 
-def pycrdt_edit(patches: Patches, size: int) -> tuple[str, list[bytes], Any]:
-    from pycrdt import Doc, Text
+def patch(edit: Transaction, patches: list[Any]) -> None:
+    for position, deleted, inserted in patches:
+        edit.delete("text", position, deleted)
+        edit.insert("text", position, inserted)
 
-    document: Any = Doc()
-    document["text"] = text = Text()
-    wire: list[bytes] = []
-    document.observe(lambda event: wire.append(event.update))
-    for group in groups(patches, size):
-        with document.transaction():
-            for position, deleted, inserted in group:
+
+def typing_clock(seed: int) -> Iterator[int]:
+    """Unix milliseconds of keystrokes. Regular ones would compress better than real ones."""
+    random = Random(seed)
+    pauses_ms = (1 + int(random.lognormvariate(5.2, 1)) for _ in count())
+    return accumulate(pauses_ms, initial=1_800_000_000_000)
+
+
+class DwcpCopy:
+    """One author's copy in DWCP."""
+
+    def __init__(self, name: str, author: int) -> None:
+        clock = partial(next, typing_clock(author))
+        rules = Rules(GENESIS, Ed25519Verifier(remembered_max=0), Members(), now_ms=clock)
+        self.document, self._signer = Document(name, rules), signers(8)[author]
+
+    def edit(self, patches: list[Any]) -> Operation | None:
+        with self.document.edit(self._signer, epoch=0) as edit:
+            patch(edit, patches)
+        return edit.operation
+
+    def receive(self, operation: Operation) -> None:
+        self.document.receive(operation)
+
+    def text(self) -> Any:
+        return self.document.get("text", "text")
+
+
+class PycrdtCopy:
+    """One author's copy in pycrdt, which counts positions in bytes of UTF-8."""
+
+    def __init__(self, _author: int = 0) -> None:
+        self.document: Any = pycrdt.Doc()
+        self.document["text"] = self._text = pycrdt.Text()
+        self._update, self._is_ascii = b"", True
+        self.document.observe(lambda event: setattr(self, "_update", event.update))
+
+    def edit(self, patches: list[Any]) -> bytes:
+        with self.document.transaction():
+            for position, deleted, inserted in patches:
+                start, end = position, position + deleted
+                if not self._is_ascii:
+                    text = self.text()
+                    self._is_ascii = text.isascii()
+                    start, end = len(text[:start].encode()), len(text[:end].encode())
                 if deleted:
-                    del text[position : position + deleted]
+                    del self._text[start:end]
                 if inserted:
-                    text.insert(position, inserted)
-    return str(text), wire, document
+                    self._text.insert(start, inserted)
+                self._is_ascii &= inserted.isascii()
+        return self._update
+
+    def receive(self, update: bytes) -> None:
+        self.document.apply_update(update)
+
+    def text(self) -> str:
+        return str(self._text)
 
 
-def pycrdt_receive(wire: list[bytes]) -> tuple[str, Any]:
-    from pycrdt import Doc, Text
-
-    document: Any = Doc()
-    document["text"] = text = Text()
-    for update in wire:
-        document.apply_update(update)
-    return str(text), document
-
-
-Edit = Callable[[Patches, int], tuple[str, list[bytes], Any]]
-Receive = Callable[[list[bytes]], tuple[str, Any]]
-ENGINES: dict[str, tuple[Edit, Receive, int]] = {
-    "dwcp, 100 edits each": (dwcp_edit, dwcp_receive, 100),
-    "dwcp, 1 edit each": (dwcp_edit, dwcp_receive, 1),
-    "pycrdt, 100 edits each": (pycrdt_edit, pycrdt_receive, 100),
-    "pycrdt, 1 edit each": (pycrdt_edit, pycrdt_receive, 1),
-}
+def compacted(session: Session) -> tuple[tuple[bytes, ...], bytes]:
+    """The heads of a session, and its image."""
+    gc.disable()  # this process only prepares, and would spend half of its time collecting
+    document = session.replay(partial(DwcpCopy, session.name)).document
+    if session.has_one_author:  # the operations are in their total order already
+        return tuple(document.heads), encode_image(document.graph, document.state)
+    return tuple(document.heads), document.image_input(document.heads).image()
 
 
-def resident_mb() -> float:
-    return float(psutil.Process().memory_info().rss) / 1e6
+def pycrdt_state(session: Session) -> bytes:
+    return bytes(session.replay(PycrdtCopy).document.get_update())
 
 
-def measure(path: Path, engine: str) -> Figures:
-    """One trace through one engine, in this process."""
-    trace = json.loads(gzip.decompress(path.read_bytes()))
-    patches: Patches = trace["patches"]
-    edit, receive, size = ENGINES[engine]
-    empty_mb = resident_mb()
-    begin = time.process_time()
-    text, wire, _kept = edit(patches, size)
-    edit_s = time.process_time() - begin
-    edited_mb = resident_mb()
-    begin = time.process_time()
-    copy, _kept_too = receive(wire)
-    receive_s = time.process_time() - begin
-    return Figures(
-        path.name.removesuffix(".json.gz"),
-        engine,
-        len(patches),
-        round(edit_s, 2),
-        round(receive_s, 2),
-        sum(map(len, wire)),
-        round(edited_mb - empty_mb, 1),
-        round(resident_mb() - edited_mb, 1),
-        text == copy == trace["end_content"],
+def pycrdt_load_s(state: bytes) -> float:
+    began_s, copy = time.perf_counter(), PycrdtCopy()
+    copy.receive(state)
+    copy.text()
+    return time.perf_counter() - began_s
+
+
+def new_client(genesis: EpochRecord, key: Ed25519Signer, name: str, text: str) -> dict[str, float]:
+    """Connect, open a document, and read it. Then load it as after a restart, and edit that."""
+
+    async def run() -> dict[str, float]:
+        began_s, began_cpu_s = time.perf_counter(), time.process_time()
+        async with Client.connect(genesis, key) as client:
+            doc = client.doc(name)
+            await doc.synced(WAIT_S * 1000)
+            assert doc.view() == {"text": text}, f"{name} shows another text"
+            open_s, open_cpu_s = time.perf_counter() - began_s, time.process_time() - began_cpu_s
+        stored, copy = doc.document.dump(), DwcpCopy(name, 0)
+        began_s = time.perf_counter()
+        copy.document = Document.restore(stored, Rules(GENESIS, Ed25519Verifier(), Members()))
+        copy.text()
+        loaded_s = time.perf_counter()
+        copy.edit([(len(text) // 2, 1, "x")])
+        return {
+            "size_bytes": len(stored),
+            "open_s": open_s,
+            "open_cpu_s": open_cpu_s,
+            "load_s": loaded_s - began_s,
+            "first_edit_s": time.perf_counter() - loaded_s,
+        }
+
+    return asyncio.run(run())
+
+
+async def in_new_process(work: Callable[..., T], *arguments: Any) -> T:
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["documents"])  # import this module's libraries only once
+    with ProcessPoolExecutor(1, context) as pool:
+        return await asyncio.wrap_future(pool.submit(work, *arguments))
+
+
+async def install(here: Cluster, session: Session) -> None:
+    """Give the members a session's image, and let them agree on it."""
+    heads, image = await in_new_process(compacted, session)
+    frontier = Frontier(heads, image_digest(image))
+    members = [replica.running for replica in here.tasks.running.values() if replica.running]
+    for member in members:
+        adopt = partial(member.documents.member.adopt, session.name, image)
+        await member.documents._run_in_turn("benchmark", adopt)
+        member.documents.frontier_voter.send_vote(session.name, frontier)
+    await until(
+        lambda: all((session.name, frontier) in m.store.key_store.frontiers.all() for m in members),
+        what="the members agree",
+        seconds=WAIT_S,
     )
 
 
-def in_a_process(path: Path, engine: str) -> Figures:
-    command = [sys.executable, __file__, "--one", str(path), engine]
-    child = subprocess.run(command, capture_output=True, text=True, check=True)
-    return Figures(**json.loads(child.stdout))
+async def send(here: Cluster, name: str, steps: list[list[Any]]) -> None:
+    """Send each step's patches as an edit, and wait until the members have compacted enough."""
+    async with here.client(0) as client:
+        doc = client.doc(name)
+        await doc.synced(WAIT_S * 1000)
+        for number, patches in enumerate(steps, 1):
+            with doc.edit() as edit:
+                patch(edit, patches)
+            if number % 100 == 0 or number == len(steps):
+                await doc.safe(WAIT_S * 1000)
+        stores = [thread.member.store for thread in here.documents().values()]
+        await until(
+            lambda: all(
+                one.heads == doc.heads and one.operations_bytes < IDLE_WORTH_BYTES
+                for one in (store.find(name) for store in stores)
+            ),
+            what="the members compact",
+            seconds=WAIT_S,
+        )
 
 
-def table(rows: list[Figures]) -> str:
+async def measure(here: Cluster, session: Session, rounds: int, *, live: bool) -> dict[str, Any]:
+    """One session's figures, as medians."""
+    name, text = session.name, session.text
+    state = await in_new_process(pycrdt_state, session)
+    if live:
+        await send(here, name, [patches for _, _, patches in session.steps])
+    else:
+        await install(here, session)
+    client = partial(in_new_process, new_client, here.genesis, here.keys[1], name)
+    runs = [await client(text) | {"pycrdt_load_s": pycrdt_load_s(state)} for _ in range(rounds)]
+    await send(here, name, [[(0, 0, "x")]] * LATER_EDITS)
+    for run in runs:
+        later = await client("x" * LATER_EDITS + text)
+        run |= {f"later_{key}": later[key] for key in ("size_bytes", "open_s", "open_cpu_s")}
+    medians = {key: round(median(run[key] for run in runs), 4) for key in runs[0]}
+    return {"session": name, "edits": len(session.steps), "pycrdt_bytes": len(state), **medians}
+
+
+async def measure_all(paths: list[Path], rounds: int, *, live: bool) -> list[dict[str, Any]]:
+    rows = []
+    with TemporaryDirectory() as directory:
+        async with cluster(Path(directory)) as here:
+            for session in map(Session.read, paths):
+                if not live or session.has_one_author:
+                    rows.append(await measure(here, session, rounds, live=live))
+                    click.echo(json.dumps(rows[-1]), err=True)
+    return rows
+
+
+def marks_of(rows: list[dict[str, Any]]) -> list[Mark]:
+    ratio = max(row["size_bytes"] / row["pycrdt_bytes"] for row in rows)
+    open_s = max(row["open_s"] for row in rows)
+    return [
+        Mark(
+            "a compacted editing session's size / pycrdt's, worst", ratio, "at most", SIZE_RATIO_MAX
+        ),
+        Mark("seconds until a new client shows it, worst", open_s, "at most", OPEN_S_MAX),
+    ]
+
+
+def table(rows: list[dict[str, Any]]) -> str:
     lines = [
-        "| trace | edits | engine | edit s | receive s | wire MB | edit MB | receive MB | text |",
-        "|---|---|---|---|---|---|---|---|---|",
+        (
+            "| session | edits | DWCP, kB | pycrdt, kB | DWCP loads, ms | pycrdt loads, ms "
+            f"| new client, ms | first edit, ms | new client after {LATER_EDITS} more edits, ms |"
+        ),
+        "|---|" + "--:|" * 8,
     ]
-    lines += [
-        f"| {row.trace} | {row.edits} | {row.engine} | {row.edit_s} | {row.receive_s} "
-        f"| {row.wire_bytes / 1e6:.2f} | {row.edit_mb} | {row.receive_mb} "
-        f"| {'equal' if row.equal else 'DIFFERS'} |"
-        for row in rows
-    ]
+    times = "load_s", "pycrdt_load_s", "open_s", "first_edit_s", "later_open_s"
+    for row in rows:
+        numbers = [row["edits"], row["size_bytes"] / 1000, row["pycrdt_bytes"] / 1000]
+        numbers += [row[key] * 1000 for key in times]
+        lines.append(f"| {row['session']} | {' | '.join(f'{one:,.0f}' for one in numbers)} |")
     return "\n".join(lines)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--traces", type=Path, help="directory of *.json.gz")
-    parser.add_argument("--write", type=Path, help="put the table into this page, at its markers")
-    parser.add_argument("--json", type=Path, help="write the figures here too")
-    parser.add_argument("--only", default="", help="traces whose name contains this")
-    parser.add_argument("--one", nargs=2, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    if arguments.one:
-        print(json.dumps(asdict(measure(Path(arguments.one[0]), arguments.one[1]))))
-        return 0
-    if arguments.traces is None:
-        parser.error("--traces DIR is needed")
-    beside = importlib.util.find_spec("pycrdt") is not None
-    engines = [name for name in ENGINES if beside or not name.startswith("pycrdt")]
-    version = importlib.metadata.version("pycrdt") if beside else "not installed"
-    rows = []
-    for path in sorted(arguments.traces.glob("*.json.gz")):
-        if arguments.only not in path.name:
-            continue
-        trace = json.loads(gzip.decompress(path.read_bytes()))
-        plain = all(inserted.isascii() for _, _, inserted in trace.get("patches", []))
-        if "patches" in trace:
-            fit = [name for name in engines if plain or not name.startswith("pycrdt")]
-            rows += [in_a_process(path, engine) for engine in fit]
-    head = f"Python {platform.python_version()}, pycrdt {version}; processor seconds, megabytes."
-    print(f"{head}\n\n{table(rows)}")
-    if arguments.write:
-        page = arguments.write.read_text()
-        before, _, rest = page.partition(BEGIN)
-        _, _, after = rest.partition(END)
-        assert after, f"{arguments.write} has no {BEGIN} ... {END}"
-        arguments.write.write_text(f"{before}{BEGIN}\n{head}\n\n{table(rows)}\n{END}{after}")
-    if arguments.json:
-        data = {"python": platform.python_version(), "pycrdt": version}
-        rows_json = [asdict(row) for row in rows]
-        arguments.json.write_text(json.dumps(data | {"figures": rows_json}, indent=1) + "\n")
-    return 0 if all(row.equal for row in rows) else 1
+def plot(rows: list[dict[str, Any]]) -> str:
+    """The sizes as pairs of bars, in SVG."""
+    bars = ("DWCP", "size_bytes", "#1f6feb"), ("pycrdt", "pycrdt_bytes", "#8c959f")
+    scale = 380 / max(row[key] for row in rows for _, key, _ in bars)
+    lines = [
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 {20 + 44 * len(rows)}" '
+            'font-family="sans-serif" font-size="13">'
+        ),
+        '<rect width="100%" height="100%" fill="white"/>',
+    ]
+    for at, row in enumerate(rows):
+        lines.append(f'<text x="190" y="{34 + 44 * at}" text-anchor="end">{row["session"]}</text>')
+        for offset, (name, key, colour) in enumerate(bars):
+            y, width = 14 + 44 * at + 17 * offset, round(row[key] * scale)
+            lines += [
+                f'<rect x="200" y="{y}" width="{width}" height="15" fill="{colour}"/>',
+                f'<text x="{206 + width}" y="{y + 12}">{name} {row[key] / 1000:.0f} kB</text>',
+            ]
+    return "\n".join([*lines, "</svg>\n"])
+
+
+def write_page(rows: list[dict[str, Any]], load: int) -> None:
+    """Update the page's table and plot. `load` is the machine's load average."""
+    cores = os.cpu_count() or 1
+    note = f"Measured on {cores} cores, with pycrdt {version('pycrdt')}."
+    if load > cores:
+        note += f" The machine was overloaded (load average {load}), so an idle one is much faster."
+    before, _, rest = PAGE.read_text().partition(BEGIN)
+    PAGE.write_text(f"{before}{BEGIN}\n{table(rows)}\n\n{note}\n{END}{rest.partition(END)[2]}")
+    PAGE.with_suffix(".svg").write_text(plot(rows))
+
+
+@click.command(help=__doc__)
+@click.option(
+    "--traces",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=ROOT.parent / "shared" / "conformance" / "text_traces",
+    help="A folder of editing sessions, as *.json.gz.",
+)
+@click.option("--only", default="", help="Only sessions whose name contains this.")
+@click.option("--rounds", default=3, show_default=True)
+@click.option("--live", is_flag=True, help="Send every edit. Skips sessions of several authors.")
+@click.option("--write", is_flag=True, help="Update the page and benchmarks/results.")
+def main(traces: Path, only: str, rounds: int, *, live: bool, write: bool) -> None:
+    paths = sorted(path for path in traces.glob("*.json.gz") if only in path.name)
+    if not paths:
+        raise click.UsageError(f"{traces} has no such session")
+    rows = asyncio.run(measure_all(paths, rounds, live=live))
+    click.echo("\n".join([table(rows), "", *(mark.row() for mark in marks_of(rows))]))
+    if write:
+        load = round(os.getloadavg()[0])
+        save("documents", marks_of(rows), rows, pycrdt=version("pycrdt"), rounds=rounds, load=load)
+        write_page(rows, load)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
