@@ -20,6 +20,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from msgspec import Struct
@@ -105,12 +106,11 @@ class Graph:
         self._author_numbers: dict[bytes, int] = {}
         self._author = array("q")
         self._counter = array("q")
-        self._lamport = array("q")
         self._epoch = array("q")
         self._sessions: list[bytes] = []
         self._session_numbers: dict[bytes, int] = {}
         self._session = array("q")
-        self._stamp = array("q")
+        self._image_lamports = self._image_stamps = Column()
         self._rows_by_dot = array("q")  # sorted at the first use: readers never need it
         # for each author, the first operation with each counter
         self._chains: list[dict[int, int]] = []
@@ -118,6 +118,16 @@ class Graph:
         self._newest_in: dict[bytes, int] = {}  # by session
         self._highest_stamps: dict[bytes, int] = {}  # by author
         self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
+
+    # These two columns take longest to decode, and the reader of a text needs neither.
+
+    @cached_property
+    def _lamport(self) -> array[int]:
+        return self._image_lamports.numbers()
+
+    @cached_property
+    def _stamp(self) -> array[int]:
+        return self._image_stamps.numbers()
 
     def __len__(self) -> int:
         return len(self.hashes)
@@ -344,8 +354,8 @@ class Graph:
         """Make a graph of deleted operations, in which `frontier` are the heads."""
         graph = cls()
         graph._author, graph._counter = table.author.numbers(), table.counter.numbers()
-        graph._lamport, graph._epoch = table.lamport.numbers(), table.epoch.numbers()
-        graph._session, graph._stamp = table.session.numbers(), table.stamp.numbers()
+        graph._epoch, graph._session = table.epoch.numbers(), table.session.numbers()
+        graph._image_lamports, graph._image_stamps = table.lamport, table.stamp
         graph._sessions = list(table.sessions)
         graph._session_numbers = {session: at for at, session in enumerate(table.sessions)}
         graph.hashes, graph.parents = [NO_HASH] * len(table.stamp), [()] * len(table.stamp)
