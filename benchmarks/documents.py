@@ -342,7 +342,7 @@ def write_page(rows: list[dict[str, Any]], load: int) -> None:
     cores = os.cpu_count() or 1
     note = f"Measured on {cores} cores, with pycrdt {version('pycrdt')}."
     if load > cores:
-        note += f" The machine was overloaded (load average {load}), so an idle one is much faster."
+        note += f" The machine was overloaded (load average {load}), so an idle one is faster."
     before, _, rest = PAGE.read_text().partition(BEGIN)
     PAGE.write_text(f"{before}{BEGIN}\n{table(rows)}\n\n{note}\n{END}{rest.partition(END)[2]}")
     PAGE.with_suffix(".svg").write_text(plot(rows))
