@@ -243,11 +243,15 @@ class Pages:
         self._leave_out([m for m, first in asked.first_hashes.items() if first != hashed], now_ms)
         took_ms = {member: vote.took_ms or 0 for member, vote in agreeing.items()}
         slow_ms = SLOW_FACTOR * min(took_ms.values()) + SLOW_MS_MIN
-        if not asked.is_widened:
-            self._leave_out([member for member in took_ms if took_ms[member] > slow_ms], now_ms)
+        for member, own_ms in took_ms.items():
+            # On a slow network, every sender is slow. If all were left out equally long, a silent
+            # member would soon have its turn again.
+            if own_ms > slow_ms and not asked.is_widened:
+                for_ms = LEFT_OUT_MS * own_ms // max(own_ms, self._limits.read_ms)
+                self._leave_out([member], now_ms, for_ms)
 
-    def _leave_out(self, members: Iterable[int], now_ms: int) -> None:
-        self._left_out_until_ms.update(dict.fromkeys(members, now_ms + LEFT_OUT_MS))
+    def _leave_out(self, members: Iterable[int], now_ms: int, for_ms: int = LEFT_OUT_MS) -> None:
+        self._left_out_until_ms.update(dict.fromkeys(members, now_ms + for_ms))
 
 
 def _send(asked: _PendingPage, query: Query, members: Sequence[int], out: ReadOutput) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered
+from dwcp._session.pages import SLOW_MS_MIN
 from dwcp.wire.operations import PageHash, PageRequest, PageResponse, Result
 from dwcp.wire.query import Query, decode_query_body, results_hash
 from dwcp_replica.store.failures import FUTURE_REVISION
@@ -117,3 +118,25 @@ def test_only_the_log_can_refuse_a_page() -> None:
             asking.say(member, query, results(FUTURE_REVISION))
     assert asking.is_ordered(ticket)
     assert ticket not in asking.outcomes
+
+
+def test_a_silent_member_stays_left_out_on_a_slow_network() -> None:
+    """There, each honest sender is slow compared with the member that sends only a hash."""
+    asking, silent, second_rounds = Asking(), 2, 0
+    for _ in range(PAGES):
+        ticket, sends = asking.core.submit([READ]), asking.poll()
+        second_rounds += any(member == silent for member, _ in sends)
+        while ticket not in asking.outcomes:
+            following = []
+            for member, query in reversed(sends):
+                assert isinstance(query, Query)
+                (read,) = decode_query_body(query.body).operations
+                assert isinstance(read, PageRequest)
+                if member != silent:
+                    asking.now_ms += 0 if read.hash_only else 2 * SLOW_MS_MIN
+                    asking.say(member, query, results(serving(TRUE)(read) or FALSE))
+                    following += asking.poll()
+            if not (sends := following) and ticket not in asking.outcomes:
+                asking.now_ms = asking.core.deadline_ms() or 0
+                sends = asking.poll()
+    assert second_rounds == 1
