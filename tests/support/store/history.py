@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "2dccaca97a1986e263bce103a221bd65d43e391ae01af0b4ceb7d5e211e09a0b"
+GOLDEN = "f9ff5fb2328fbde070485e29bd57c72440cf2be6886142368c4704d7e6def61f"
 """The digest of the state after `scenario`."""
 
 
