@@ -75,11 +75,11 @@ def test_a_directory_with_other_files_is_refused(tmp_path: Path) -> None:
     assert "holds something else" in result.stderr
 
 
-@pytest.mark.parametrize("text", ["0s", "-1s", "soon", "1h"])
+@pytest.mark.parametrize("text", ["0s", "-1s", "soon", "1y"])
 def test_an_invalid_timeout_is_refused(text: str) -> None:
     result = run_up("--timeout", text)
     assert result.exit_code == 2
-    assert "write 60s, 500ms or 2m" in result.stderr
+    assert ("is too short" if text == "0s" else "write 500ms, 60s, 2m") in result.stderr
 
 
 @pytest.mark.parametrize("command", [down, status])
