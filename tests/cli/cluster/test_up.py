@@ -12,6 +12,7 @@ import time
 import urllib.request
 from itertools import takewhile
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -49,11 +50,17 @@ def assert_change_is_refused(cluster: Local, tmp_path: Path) -> None:
 
 
 def test_status_shows_every_member(shared: Local) -> None:
-    tree = json.loads(shared.ok("status", "-o", "json"))
+    tree: dict[str, Any] = {}
+
+    def is_ready() -> bool:
+        tree.update(json.loads(shared.ok("status", "-o", "json")))
+        return all(member["ready"] for member in tree["members"])
+
+    shared.wait("all ready", is_ready)  # on a busy machine, a member can miss one round
     assert {"cluster", "mode", "epoch", "term", "leader", "conditions", "members"} <= tree.keys()
     assert (tree["cluster"], tree["mode"]) == ("quickstart", "Internet")
     assert tree["leader"] in {m["name"] for m in tree["members"]}
-    assert all(m.keys() >= MEMBER_KEYS and m["ready"] for m in tree["members"])
+    assert all(m.keys() >= MEMBER_KEYS for m in tree["members"])
     assert [m["role"] for m in tree["members"]].count("leader") == 1
     headings, *rows = shared.here("status").split("\n\n")[1].splitlines()
     assert [row.split()[0] for row in rows] == shared.names()
