@@ -24,8 +24,8 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "77e0f158c0ae9da3fb3043cb331ab9b7a2e4ae3f"
-OLDER_FORMAT = "1b4943cb434a35f757be028d0d7899c4f16548d8"
+PREVIOUS = "ae85286198bff30cdfc3a03974533fc30bcf3c92"
+OLDER_FORMAT = "77e0f158c0ae9da3fb3043cb331ab9b7a2e4ae3f"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
 import asyncio, json, sys, time
