@@ -2,9 +2,9 @@
 
 Each entry deletes a limited number of compacted events, and the state machine reports whether some
 are left (`Applied.has_garbage`). If no other entry is in progress, the primary then proposes an
-empty one. Backups accept an empty entry only if their own state machine needs one. Otherwise a
-lying primary could fill the log with empty entries. A backup that has not executed enough entries
-yet receives the entry again later.
+empty one. Backups accept an empty entry only if their own state machine needs one, or may need one
+after the requests that it has not executed yet. Otherwise a lying primary could fill the log with
+empty entries.
 
 Backups replace a primary that does not propose a needed entry, as they do for a client's request.
 They wait for the maximum difference between two clocks plus a timeout. The same applies to a
@@ -26,7 +26,12 @@ def is_due(core: Core, stamp_ms: int) -> bool:
     """True if an empty entry with this timestamp is allowed now."""
     # The gap limits how fast a lying primary can add empty entries, since their time must stay near
     # the backups' clocks.
-    return core.execution.has_garbage and stamp_ms >= core.log.stamp_ms + GAP_MS
+    if stamp_ms < core.log.stamp_ms + GAP_MS:
+        return False
+    # The primary can be the first to complete a large delete. If the backups refused its entry, all
+    # later requests would wait until it is sent again.
+    execution = core.execution
+    return execution.has_garbage or any(one.requests for one in core.log.after(execution.applied))
 
 
 def wants_entry(core: Core) -> bool:

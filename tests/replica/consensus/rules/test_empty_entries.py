@@ -86,3 +86,21 @@ def test_a_leader_cannot_stop_the_agreed_time_by_repeating_a_timestamp(protocol:
     talk.submit(0, "k", "with the old timestamp")
     talk.deliver()
     assert [replica.status().last for replica in talk.replicas] == [last + 1, last, last, last]
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_followers_that_still_execute_a_request_accept_the_empty_entry_after_it(
+    protocol: Protocol,
+) -> None:
+    talk = Conversation(protocol=protocol)
+    talk.deliver()
+    delete = talk.replicas[0].status().last + 1
+    talk.has_garbage = lambda index: index == delete
+    talk.submit(0, "k", "a large delete")
+    talk.deliver()
+    for replica in talk.replicas[1:]:
+        execution = replica._core.execution
+        execution.applied, execution.has_garbage = delete - 1, False
+    talk.wait(2 * GAP_MS)
+    assert [replica.status().last for replica in talk.replicas] == [delete + 1] * 4
+    assert not any("empty" in line for line in talk.transcript)
