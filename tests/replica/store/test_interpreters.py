@@ -56,7 +56,7 @@ DEPENDENCIES = {
 }
 PLANTED = """
 import locale, time
-from dwcp_replica.store import digest
+from dwcp_replica.consensus import state_ranges as digest
 proper = digest.state_digest
 digest.state_digest = lambda root: proper(root + {dependency})
 from support.store.driver import Driver
