@@ -170,7 +170,7 @@ async def test_a_replica_whose_state_differs_stops(
         odd = cluster.places[3]
         running = cluster.running[odd.name].running
         assert running is not None
-        monkeypatch.setattr(running.store, "digest", _other(running.store.digest))
+        monkeypatch.setattr(running.store, "seal", _other(running.store.seal))
         for n in range(12):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
         with pytest.raises(BaseExceptionGroup) as caught:
