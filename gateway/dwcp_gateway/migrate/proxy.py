@@ -131,7 +131,9 @@ class Proxy:
                 return roles.revisions.for_client(await _unless_roles_change(roles, call))
             answer: Any = None
             if isinstance(asked, pb.RangeRequest) and self.reads.chooses(asked):
-                answer = await self.reads.read(roles, self.follower, asked, token)
+                moved = self.reads.read(roles, self.follower, asked, token)
+                with suppress(errors.Indeterminate):  # a cut-over stops the follower
+                    answer = await _unless_roles_change(roles, moved)
             if answer is None:
                 answer = await roles.leader.call(method, asked, token)
             if roles is self.roles:  # otherwise the answer may be stale: ask the new leader

@@ -154,6 +154,28 @@ async def test_dwcp_answers_reads_with_etcds_revisions(tmp_path: Path) -> None:
         assert (proxy.reads.moved, proxy.reads.late, proxy.reads.different) == (5, 0, 0)
 
 
+async def test_a_read_does_not_wait_for_a_follower_that_the_cut_over_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with proxied(tmp_path) as (proxy, _), asyncio.TaskGroup() as tasks:
+        proxy.reads.percent = 100
+        waiting = asyncio.Event()
+
+        async def unreached(revision: int) -> None:
+            """Only the read waits for a revision that the follower will not see."""
+            monkeypatch.setattr(proxy.follower, "reached", reached)
+            waiting.set()
+            await reached(revision + 1000)
+
+        reached = proxy.follower.reached
+        monkeypatch.setattr(proxy.follower, "reached", unreached)
+        reading = tasks.create_task(get(proxy, "k/007"))
+        await asyncio.wait_for(waiting.wait(), WAIT_S)
+        await proxy.cut_over()
+        assert (await reading).kvs[0].value == b"7"
+        assert proxy.reads.late == 0
+
+
 async def test_a_roll_back_works_when_dwcp_has_failed(tmp_path: Path) -> None:
     async with proxied(tmp_path) as (proxy, stores):
         await proxy.cut_over()
