@@ -35,6 +35,8 @@ def completed(message: str) -> str:
 
     def complete(match: re.Match[str]) -> str:
         words = match[1].split()
+        if words == ["migrate"]:  # it copies to another cluster than the one that was refused
+            return match[0]
         for option in _command(context.find_root(), words).params:
             if (name := option.opts[0]) in given and not {name, "--help"} & {*words}:
                 value = given[name]
