@@ -105,7 +105,7 @@ def _expect(runs: Runs) -> Iterator[str]:
         if (run := runs.get(part)) is not None:
             cases = [case for case in run["cases"] if case != "progress"]
             costs = [_ratio(run, "cpu_s", GATEWAY, ETCD, case=case) for case in cases]
-            wait_s = max(_median(run, "slowest_write_s", system=GATEWAY, case=c) for c in cases)
+            wait_s = max(_values(run, "slowest_write_s", system=GATEWAY))
             yield (
                 f"- **{words}** need {_span(costs)} times etcd's processor time. "
                 f"Meanwhile, other writes take up to {wait_s:.2f} s."
