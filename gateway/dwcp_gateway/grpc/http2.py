@@ -23,7 +23,7 @@ from typing import Final, Protocol, cast
 
 import hpack
 
-from dwcp_gateway.grpc.http2_headers import header_fields, is_request
+from dwcp_gateway.grpc.http2_headers import is_request
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -532,7 +532,7 @@ class Connection(asyncio.Protocol):
         (all bytes above 127) keeps its meaning until another block changes the table.
         """
         try:
-            fields = header_fields(self._decoder, block)
+            fields = list(self._decoder.decode(block, raw=True))
         except hpack.HPACKError as error:
             raise Http2Error(COMPRESSION_ERROR, str(error)) from None
         headers = dict(fields)
