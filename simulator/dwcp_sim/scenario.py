@@ -24,6 +24,7 @@ CONNECTED_SHARE: Final = 0.5
 """The share of runs in which connections stay open. The others have more elections to check."""
 FAULTS_MS: Final = 2500
 """All faults begin before this virtual time. Afterwards, only the liars continue."""
+BULK_SHARE: Final = 0.25
 RAFT_SHARE: Final = 0.4
 CRASH_SHARE: Final = 0.25
 """The share of Raft runs with Crash trust."""
@@ -306,6 +307,8 @@ class Scenario:
     """None: the default quota and schedule, which no run reaches."""
     connected: bool = False
     """Members see that a silent member's connection is open, and wait longer for it."""
+    bulk: bool = False
+    """Clients also read pages at fixed revisions, and delete all keys at once."""
 
     @property
     def faulty(self) -> frozenset[int]:
@@ -387,6 +390,7 @@ def derive(
         leases=Random(f"{seed}/leases").random() < LEASES_SHARE,
         store=_small_store(Random(f"{seed}/store")),
         connected=Random(f"{seed}/connected").random() < CONNECTED_SHARE,
+        bulk=Random(f"{seed}/bulk").random() < BULK_SHARE,
     )
 
 

@@ -74,6 +74,7 @@ class Setting:
     leases: bool = False
     store: SmallStore | None = None
     connected: bool = False
+    bulk: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -104,6 +105,7 @@ class Setting:
             leases=self.leases,
             store=self.store,
             connected=self.connected,
+            bulk=self.bulk,
             answer_ms_max=self.answer_ms_max,
             late_answers_ms_max=self.late_answers_ms_max,
         )

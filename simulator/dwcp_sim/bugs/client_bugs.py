@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from dwcp._session import pages
 from dwcp._session.epoch_follower import RecordRequests
 from dwcp._session.reply_checker import results_of
 from dwcp._watches import watch_core
@@ -55,6 +56,16 @@ def watch_accuses_after_compaction(patches: Patches) -> None:
     patches.set(watch_core, "_agree", lambda reported, truth: reported == truth)
 
 
+def page_not_compared_with_hashes(patches: Patches) -> None:
+    """A client counts the hashes that confirm a page, but does not compare them with it."""
+
+    def agreeing(self: pages._PendingPage) -> dict[int, pages._Vote]:
+        has_page = any(vote.page is not None for vote in self.votes.values())
+        return dict(self.votes) if has_page else {}
+
+    patches.set(pages._PendingPage, "agreeing", agreeing)
+
+
 HUNG_AT_AN_EPOCH: Final = Setting(
     n=4,
     liars={0: "silent"},
@@ -69,10 +80,12 @@ LOSSY: Final = Setting(
 """Here, reads through the log need three of four answers, so they are repeated more often."""
 
 COMPACTING: Final = Setting(n=4, operations=60, liars={}, watching=True)
+FALSE_PAGES: Final = Setting(n=4, liars={1: "mixed-reads"}, fast_reads=True, bulk=True)
 
 BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("dropped-answer-not-reported", dropped_answer_not_reported, LOSSY, 60),
     ("records-asked-of-one-member", records_asked_of_one_member, HUNG_AT_AN_EPOCH, 20),
     ("watch-accuses-after-compaction", watch_accuses_after_compaction, COMPACTING, 100),
+    ("page-not-compared-with-hashes", page_not_compared_with_hashes, FALSE_PAGES, 20),
 )
 """(name, bug, setting, number of seeds), for the table in planted_bugs.py."""

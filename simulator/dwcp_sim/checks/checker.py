@@ -20,7 +20,7 @@ from dwcp.wire.epochs import EpochReady
 from dwcp.wire.members.peer import Append, Appended, Commit, Entry, Header, PeerMessage, Prepare
 from dwcp.wire.members.switch import SwitchRequest
 from dwcp.wire.members.volume import checkpoint_bytes
-from dwcp.wire.operations import EnvelopeFailure, RangeRequest
+from dwcp.wire.operations import EnvelopeFailure, PageRequest, RangeRequest
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.watch import LAST, Pull
@@ -454,8 +454,8 @@ class Checker:
         for call in calls:
             if not isinstance(call.outcome, Answered) or call.outcome.ordered:
                 continue
-            assert isinstance(call.operation, RangeRequest), "only reads skip the log"
-            revision = call.outcome.revision
+            assert isinstance(call.operation, RangeRequest | PageRequest), "only reads skip the log"
+            revision = call.operation.revision or call.outcome.revision
             if self._scenario.store is not None and revision < store.key_store.keys.head.compacted:
                 continue  # only the search for a linearization checks it
             then = structs.replace(call.operation, revision=revision, serializable=False)

@@ -43,6 +43,8 @@ def _actions(call: Call) -> list[tuple[bytes, tuple[str, Hashable]]]:
         assert isinstance(response, RangeResponse), "a range is answered by a range"
         values = {kv.key: kv.value for kv in response.kvs}
         return [(key, ("get", values.get(key))) for key in KEYS]
+    if isinstance(operation, DeleteRangeRequest) and operation.range_end:
+        return [(key, ("put", None)) for key in KEYS]
     action = _action(call)
     if action is None:
         return []

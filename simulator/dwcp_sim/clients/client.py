@@ -68,6 +68,7 @@ class SimClient:
             scenario.value_bytes_max,
             fast=fast,
             compacts=scenario.watching and not fast,
+            bulk=scenario.bulk,
         )
         self.watcher: Watcher | None = None
         self._world = world

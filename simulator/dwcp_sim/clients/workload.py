@@ -9,6 +9,7 @@ from dwcp.wire.operations import (
     CompactionRequest,
     DeleteRangeRequest,
     Operation,
+    PageRequest,
     PutRequest,
     RangeRequest,
 )
@@ -19,19 +20,30 @@ SERIALIZABLE: Final = 0.2
 """The share of reads that accept old data, if fast reads are enabled."""
 COMPACTIONS: Final = 0.1
 """The share of compactions, in runs that have them."""
+PAGES: Final = 0.2
+RANGE_DELETES: Final = 0.1
+"""The shares of pages and of deletes of all keys, in runs that have them."""
 
 
 class Workload:
     """Chooses the operations of one client. Values have up to `value_bytes_max` bytes."""
 
     def __init__(
-        self, name: str, random: Random, value_bytes_max: int, *, fast: bool, compacts: bool
+        self,
+        name: str,
+        random: Random,
+        value_bytes_max: int,
+        *,
+        fast: bool,
+        compacts: bool,
+        bulk: bool = False,
     ) -> None:
         self._name = name.encode()
         self._random = random
         self._value_bytes_max = value_bytes_max
         self._serializable = SERIALIZABLE if fast else 0.0
         self._compacts = compacts
+        self._bulk = bulk
         self._count = 0
 
     def next(self, revision: int) -> Operation:
@@ -41,6 +53,12 @@ class Workload:
         if self._compacts and revision > 1 and rng.random() < COMPACTIONS:
             return CompactionRequest(max(1, revision - rng.randrange(3)))
         key = rng.choice(KEYS)
+        if self._bulk and revision > 1:
+            if rng.random() < PAGES:
+                fixed = max(1, revision - rng.randrange(4))
+                return PageRequest(key, ALL_KEYS_END, rng.randrange(3), fixed, serializable=True)
+            if rng.random() < RANGE_DELETES:
+                return DeleteRangeRequest(KEYS[0], ALL_KEYS_END)
         kind = rng.randrange(10)
         if kind < 5:
             return PutRequest(key, self._value())

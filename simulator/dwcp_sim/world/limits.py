@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Final
 
 from dwcp_replica import consensus
+from dwcp_replica.store.kv import mvcc, pending_deletes
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 
@@ -24,6 +25,7 @@ MESSAGE_BYTES_MAX: Final = 32 * 1024
 SCALED: Final = {
     "ANSWER_BURST_BYTES": 24 * 1024,
     "ANSWER_BYTES_PER_MS": 64,
+    "AT_ONCE_KEYS_MAX": 1,
     "BATCH_BYTES_MAX": 4096,
     "BODIES_BYTES_MAX": 16 * 1024,
     "CHUNK_BYTES": 2048,
@@ -40,10 +42,11 @@ SCALED: Final = {
     "RECORD_EXTRA_BYTES": 64,
     "SAVE_BYTES": 8192,
     "SHARE_BYTES_MAX": 64 * 1024,
+    "SLICE_KEYS_MAX": 4,
     "SMALL_BYTES": 2048,
     "STAGED_BYTES_MAX": 128 * 1024,
 }
-"""The reduced constants. They can be in any module of the engine."""
+"""The reduced constants. They can be in any module of the engine, or in those that delete keys."""
 LONG_TAILS: Final = {"UNCERTIFIED_MAX": 4}
 """In half of the runs, a Raft leader sends more entries at once.
 
@@ -62,7 +65,7 @@ def _modules() -> list[ModuleType]:
         module.name
         for module in pkgutil.walk_packages(consensus.__path__, f"{consensus.__name__}.")
     ]
-    return [importlib.import_module(name) for name in names]
+    return [*map(importlib.import_module, names), mvcc, pending_deletes]
 
 
 _USUAL: Final = [

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.operations import RangeRequest
+from dwcp.wire.operations import PageRequest, RangeRequest
 from dwcp.wire.query import Query, QueryReply, Read, decode_query_body, query_reply_signing_bytes
 from dwcp.wire.watch import LAST, Page, Pull, encode_events, page_signing_bytes
 from dwcp_replica.consensus.coverage import sometimes
@@ -28,7 +28,7 @@ def _chosen(host: Host, query: Query) -> QueryReply:
     earlier = tuple(
         msgspec.structs.replace(one, revision=old)
         for one in operations
-        if isinstance(one, RangeRequest)
+        if isinstance(one, RangeRequest | PageRequest)
     )
     older = msgspec.structs.replace(_read(host, query, earlier), revision=old)
     return host.liar.query_reply(reply, older)
