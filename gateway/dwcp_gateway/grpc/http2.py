@@ -532,7 +532,7 @@ class Connection(asyncio.Protocol):
         (all bytes above 127) keeps its meaning until another block changes the table.
         """
         try:
-            fields = list(self._decoder.decode(block, raw=True))
+            fields: list[tuple[bytes, bytes]] = list(self._decoder.decode(block, raw=True))
         except hpack.HPACKError as error:
             raise Http2Error(COMPRESSION_ERROR, str(error)) from None
         headers = dict(fields)
