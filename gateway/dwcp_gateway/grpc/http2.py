@@ -56,6 +56,7 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 """`Stream.wait_for_room` waits while a stream has more unsent bytes than this."""
 PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
+_PUSH_BYTES: Final = 16 * FRAME_BYTES_MAX
 _CACHED_BLOCKS_MAX: Final = 64
 _STREAM_BYTES: Final = 1024
 """About the memory of a stream, without its headers and data."""
@@ -233,7 +234,7 @@ class Connection(asyncio.Protocol):
         self._window = DEFAULT_WINDOW
         self.stream_window = DEFAULT_WINDOW
         self._received = 0
-        self._out: list[bytes] = []
+        self._out: list[bytes | memoryview] = []
         self._pushed_bytes = 0
         self._pong_due_s = 0.0
         self._pong = b""
@@ -587,12 +588,15 @@ class Connection(asyncio.Protocol):
     def _push(self, stream: Stream) -> None:
         """Send as much queued data as the windows allow, and as the client reads."""
         while stream.unsent:
-            count = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
+            count = min(self._window, self.stream_window + stream.credit, _PUSH_BYTES)
             if count <= 0 or self.full:
                 return
             first = stream.unsent[0]
             part = first[:count]
-            self._send(frame(DATA, 0, stream.number, part))
+            for at in range(0, len(part), FRAME_BYTES_MAX):
+                data = part[at : at + FRAME_BYTES_MAX]
+                self._send(_FRAME.pack(len(data) >> 8, len(data) & 255, DATA, 0, stream.number))
+                self._out.append(data)
             if len(part) == len(first):
                 del stream.unsent[0]
             else:
