@@ -10,12 +10,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.results import Header
 from dwcp.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
 from dwcp.wire.codes import Code
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.operations import KeyValue, PageResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import digest
 from dwcp_gateway.backend import Backend
@@ -29,7 +31,22 @@ _SORTED_BY: Final[dict[str, Callable[[KeyValue], bytes | int]]] = {
     "MOD": lambda kv: kv.mod_revision,
     "VALUE": lambda kv: kv.value,
 }
+_BYTES: Final = [bytes((number,)) for number in range(256)]
 _Part = TypeVar("_Part")
+
+
+class _Uncopied(Struct, array_like=True, gc=False):
+    """A KeyValue whose value is still in its page."""
+
+    key: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    value: memoryview
+    lease: int
+
+
+_decode_uncopied: Final[Callable[[bytes], list[_Uncopied]]] = decoder_of(list[_Uncopied])
 
 
 @dataclass(slots=True)
@@ -121,7 +138,7 @@ async def _try_pages(
     if page.next_key:
         pages.more, length = True, pages.count
         pages.count = before + page.count if known is None else known
-        after = decode_kvs(page.kvs)[-1].key + b"\0"
+        after = _decode_uncopied(page.kvs)[-1].key + b"\0"
         backend.counts[_rest_of(after, asked.range_end, revision)] = pages.count - length
         if len(backend.counts) > COUNTS_MAX:
             del backend.counts[next(iter(backend.counts))]
@@ -138,9 +155,9 @@ def _protobuf_of(data: bytes) -> bytes:
 
     Protobuf's library would build a message for each key, and copy each value three times.
     """
-    parts: list[bytes] = []
+    parts: list[bytes | memoryview] = []
     varint = _Varints()
-    for kv in decode_kvs(data):
+    for kv in _decode_uncopied(data):
         key, value = kv.key, kv.value
         head = b"\n%b%b\x10%b\x18%b\x20%b" % (
             varint[len(key)],
@@ -157,15 +174,12 @@ def _protobuf_of(data: bytes) -> bytes:
 
 
 class _Varints(dict[int, bytes]):
-    """Protobuf's encodings of int64 numbers. Most numbers occur many times in a page."""
+    """Protobuf's encodings of int64 numbers. In a page, most numbers or their high bits repeat."""
 
     def __missing__(self, number: int) -> bytes:
-        rest, septets = number & (2**64 - 1), list[int]()
-        while rest > 127:
-            septets.append(rest & 127 | 128)
-            rest >>= 7
-        septets.append(rest)
-        encoded = self[number] = bytes(septets)
+        high = (number & (2**64 - 1)) >> 7
+        encoded = _BYTES[number & 127 | 128] + self[high] if high else _BYTES[number]
+        self[number] = encoded
         return encoded
 
 
