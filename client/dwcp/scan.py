@@ -54,7 +54,7 @@ def next_page(request: PageRequest, page: PageResponse, revision: int) -> PageRe
 class Scan:
     """The keys of a range at one revision: an asynchronous iterator of `KeyValue`.
 
-    Get one from `Client.scan`. It holds one page of about 1 MiB at a time. After a timeout, you can
+    Get one from `Client.scan`. It holds one page of up to 4 MiB at a time. After a timeout, you can
     continue to iterate: no key is skipped or repeated.
 
     Attributes:

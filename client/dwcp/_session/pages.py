@@ -7,6 +7,9 @@ A revision never changes, so one honest member is enough to confirm a page, and 
 one (Castro and Liskov 1999, section 5.1). The members take turns. One that was wrong, behind or
 much slower than the others is left out for a while, so it cannot delay every page of a list.
 
+Large pages cost less for each byte, but must arrive in time. So their size follows the network: it
+doubles while there is time to spare, and shrinks when a page is late although its hash is not.
+
 A failure is never accepted here. Members that are behind would agree that the revision is in the
 future, so only the log can tell. They may also have missed a compaction or a change of rights. To
 see those, begin with a small linearizable page, as `Scan` and the gateway do.
@@ -33,13 +36,21 @@ from dwcp._session.reply_checker import (
     ReplyChecker,
     results_of,
 )
-from dwcp.wire.operations import Operation, PageHash, PageRequest, PageResponse
+from dwcp.wire.operations import (
+    MAX_PAGE_BYTES,
+    PAGE_BYTES,
+    Operation,
+    PageHash,
+    PageRequest,
+    PageResponse,
+)
 from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryReply, results_hash
 
 LEFT_OUT_MS: Final = 10_000
 SLOW_FACTOR: Final = 4
 SLOW_MS_MIN: Final = 20
 """A member is slow if it needs this much more than SLOW_FACTOR times the quickest one's time."""
+PAGE_BYTES_MIN: Final = 64 * 1024
 PATIENCE: Final = 4
 """After all members were asked, a page waits this many times `Limits.read_ms` for them."""
 
@@ -117,6 +128,7 @@ class Pages:
         self._waiting = OperationQueue(limits)
         self._asked: dict[int, _PendingPage] = {}
         self._turn = 0
+        self._page_bytes = PAGE_BYTES
         self._left_out_until_ms: dict[int, int] = {}
 
     @property
@@ -206,7 +218,10 @@ class Pages:
             (*members[start:], *members[:start]),
             key=lambda member: max(self._left_out_until_ms.get(member, 0), now_ms),
         )[: self._checker.f + 1]
-        queries = [self._sign(group.encoded)]
+        # Pages in flight share the network, and a member's limit for unsent replies.
+        size_bytes = max(self._page_bytes // (len(self._asked) + 1), PAGE_BYTES_MIN)
+        request = msgspec.structs.replace(request, size_bytes=size_bytes)
+        queries = [self._sign((msgspec.msgpack.encode(request),))]
         if len(first) > 1:
             hash_only = msgspec.structs.replace(request, hash_only=True)
             queries.append(self._sign((msgspec.msgpack.encode(hash_only),)))
@@ -224,6 +239,8 @@ class Pages:
         asked.is_widened = True
         asked.first_hashes = {member: vote.hash for member, vote in asked.votes.items()}
         self._leave_out([member for member in asked.first if member not in asked.votes], now_ms)
+        if asked.first[0] not in asked.votes and (asked.votes or len(asked.first) == 1):
+            self._page_bytes = max(self._page_bytes // 4, PAGE_BYTES_MIN)
         asked.deadline_ms = now_ms + PATIENCE * self._limits.read_ms
         others = [member for member in members if member != asked.first[0]]
         _send(asked, asked.for_page, others, out)
@@ -249,6 +266,14 @@ class Pages:
             if own_ms > slow_ms and not asked.is_widened:
                 for_ms = LEFT_OUT_MS * own_ms // max(own_ms, self._limits.read_ms)
                 self._leave_out([member], now_ms, for_ms)
+        if not asked.is_widened and 2 * len(page.kvs) > asked.request.size_bytes:
+            self._grow(list(took_ms.values()))
+
+    def _grow(self, took_ms: list[int]) -> None:
+        """Double the size of pages, if one of three times the size would have been in time."""
+        transfer_ms = max(took_ms) - (min(took_ms) if len(took_ms) > 1 else 0)
+        if max(took_ms) + 2 * transfer_ms < self._limits.read_ms:
+            self._page_bytes = min(2 * self._page_bytes, MAX_PAGE_BYTES)
 
     def _leave_out(self, members: Iterable[int], now_ms: int, for_ms: int = LEFT_OUT_MS) -> None:
         self._left_out_until_ms.update(dict.fromkeys(members, now_ms + for_ms))

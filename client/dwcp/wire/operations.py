@@ -35,6 +35,8 @@ Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 """The int64 of etcd's messages."""
 
+PAGE_BYTES: Final = 1024**2
+MAX_PAGE_BYTES: Final = 4 * 1024**2
 MAX_KEY_BYTES: Final = 16 * 1024
 """The maximum length of a key. etcd limits only the size of the request."""
 MAX_GRANTS: Final = 1024
@@ -91,10 +93,11 @@ class RangeRequest(Struct, frozen=True, array_like=True, tag="range"):
 
 
 class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
-    """Like a RangeRequest, but read only the first keys: about 1 MiB, and at least one key.
+    """Like a RangeRequest, but read only the first keys: up to `size_bytes`, and at least one key.
 
-    A `small` page has at most 16 KiB, and may be empty. `count` asks for the number of all keys in
-    the range, if the page ends at `limit`. With `hash_only`, the answer is a PageHash.
+    Members send at most MAX_PAGE_BYTES. A `small` page has at most 16 KiB, and may be empty.
+    `count` asks for the number of all keys in the range, if the page ends at `limit`. With
+    `hash_only`, the answer is a PageHash.
     """
 
     key: bytes
@@ -106,6 +109,7 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
     small: bool = False
     count: bool = False
     hash_only: bool = False
+    size_bytes: Count = PAGE_BYTES
 
 
 class ListRequest(Struct, frozen=True, array_like=True, tag="list"):

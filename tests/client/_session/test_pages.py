@@ -11,8 +11,16 @@ from msgspec.structs import replace
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered
 from dwcp._session.pages import SLOW_MS_MIN
-from dwcp.wire.operations import PageHash, PageRequest, PageResponse, Result
+from dwcp.wire.operations import (
+    MAX_PAGE_BYTES,
+    PAGE_BYTES,
+    PageHash,
+    PageRequest,
+    PageResponse,
+    Result,
+)
 from dwcp.wire.query import Query, decode_query_body, results_hash
+from dwcp_replica.api.reply_routes import OUTLET_BYTES_MAX
 from dwcp_replica.store.failures import FUTURE_REVISION
 from support.client.asking import Asking
 from support.client.members import results
@@ -140,3 +148,49 @@ def test_a_silent_member_stays_left_out_on_a_slow_network() -> None:
                 asking.now_ms = asking.core.deadline_ms() or 0
                 sends = asking.poll()
     assert second_rounds == 1
+
+
+def read_over_link(asking: Asking, bytes_per_ms: int, latency_ms: int = 0) -> tuple[int, bool]:
+    """Read a full page. Returns its size, and whether all members were asked for it."""
+    ticket = asking.core.submit([READ])
+    (sender, for_page), (witness, for_hash) = asking.poll()
+    assert isinstance(for_page, Query)
+    assert isinstance(for_hash, Query)
+    page = PageResponse(bytes(size_of(for_page)), 1)
+    asking.now_ms += latency_ms
+    asking.say(witness, for_hash, results(PageHash(results_hash(results(page)))))
+    asking.poll()
+    asking.now_ms += len(page.kvs) // bytes_per_ms
+    is_widened = bool(asking.poll())
+    asking.say(sender, for_page, results(page))
+    asking.poll()
+    assert ticket in asking.outcomes
+    return len(page.kvs), is_widened
+
+
+def size_of(query: object) -> int:
+    assert isinstance(query, Query)
+    (read,) = decode_query_body(query.body).operations
+    assert isinstance(read, PageRequest)
+    return read.size_bytes
+
+
+def test_pages_shrink_on_a_slow_link_until_one_member_sends_them_in_time() -> None:
+    asking = Asking()
+    pages = [read_over_link(asking, bytes_per_ms=1000) for _ in range(PAGES)]
+    assert [is_widened for _, is_widened in pages] == [True, True] + [False] * (PAGES - 2)
+
+
+@pytest.mark.parametrize("latency_ms", [0, 200])
+def test_pages_grow_on_a_fast_link_however_long_it_is(latency_ms: int) -> None:
+    asking = Asking()
+    sizes = [read_over_link(asking, 10**6, latency_ms)[0] for _ in range(4)]
+    assert sizes == [PAGE_BYTES, 2 * PAGE_BYTES, MAX_PAGE_BYTES, MAX_PAGE_BYTES]
+
+
+def test_one_member_can_hold_all_pages_in_flight() -> None:
+    asking = Asking()
+    assert [read_over_link(asking, 10**6) for _ in range(3)][-1] == (MAX_PAGE_BYTES, False)
+    for _ in range(2 * Limits().in_flight_max):
+        asking.core.submit([READ])
+    assert sum(size_of(query) for _, query in asking.poll()[::2]) < OUTLET_BYTES_MAX

@@ -338,3 +338,21 @@ def test_a_page_does_not_pay_for_keys_that_were_deleted_before_its_revision() ->
     page, _ = store.execute(request, ANSWER_BYTES, budget=500)
     assert isinstance(page, PageResponse)
     assert page.length == 1
+
+
+@pytest.mark.parametrize(("size_bytes", "length"), [(0, 1), (2**20, 2), (2**40, 10)])
+def test_a_page_has_the_size_that_was_asked_for_within_limits(size_bytes: int, length: int) -> None:
+    request = PageRequest(b"\0", b"\0", size_bytes=size_bytes)
+    page, _ = filled(12, bytes(400_000)).execute(request, ANSWER_BYTES)
+    assert isinstance(page, PageResponse)
+    assert (page.length, page.next_key) == (length, b"%04d" % length)
+
+
+@pytest.mark.parametrize("revision", [0, 1])
+def test_a_page_ends_soon_after_its_budget_is_spent(revision: int) -> None:
+    store = filled(1000)
+    before = store.meter.used
+    request = PageRequest(b"\0", b"\0", revision=revision)
+    refused, _ = store.execute(request, ANSWER_BYTES, budget=100)
+    assert isinstance(refused, Failure)
+    assert store.meter.used - before < 200

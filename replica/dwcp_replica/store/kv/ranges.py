@@ -14,6 +14,8 @@ from typing import Any, Final, Protocol
 from msgspec import Struct, structs
 
 from dwcp.wire.operations import (
+    MAX_PAGE_BYTES,
+    PAGE_BYTES,
     Failure,
     KeyValue,
     PageRequest,
@@ -54,12 +56,13 @@ EDGE_KEYS: Final = 20
 HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
 
-PAGE_BYTES: Final = 1024**2
 SMALL_PAGE_BYTES: Final = 16 * 1024
 PAGE_KEYS_MAX: Final = 4096
-"""A member does nothing else while it reads a page. These limits keep that to about 10 ms."""
+"""A member does nothing else while it reads a page. Its limits keep that to about 15 ms."""
 DROPPED_BYTES_PER_BYTE: Final = 16
 """Values that `keys_only` leaves out are still read. So many of their bytes count as one."""
+UNCHARGED_BYTES_MAX: Final = 8192
+"""A page charges the meter after this many bytes of keys, because each call takes time."""
 
 TOMBSTONES_MAX: Final = 256
 EVENTS_MAX: Final = 8192
@@ -76,13 +79,31 @@ _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
 
 
+class _Uncopied(Struct, array_like=True, gc=False):
+    """A Version whose value is still in its record."""
+
+    create_revision: int
+    mod_revision: int
+    version: int
+    value: memoryview
+    lease: int
+
+
 class _Newest(Struct, array_like=True, gc=False):
     """A Live record without its tip, which takes most of the time to decode."""
 
-    now: Version
+    now: _Uncopied
 
 
 _decode_newest = decoder(_Newest)
+_Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
+
+
+def _page_bytes(request: PageRequest) -> int:
+    """Only values can fill the largest pages. Keys cost more to read, and so do dropped values."""
+    if request.small:
+        return SMALL_PAGE_BYTES
+    return min(request.size_bytes, PAGE_BYTES if request.keys_only else MAX_PAGE_BYTES)
 
 
 def _is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
@@ -211,24 +232,42 @@ class Ranges:
         have executed different numbers of later writes.
         """
         revision = request.revision if request.revision > 0 else self._keys.newest_revision
-        left_bytes = SMALL_PAGE_BYTES if request.small else PAGE_BYTES
         length_max = min(request.limit, PAGE_KEYS_MAX) if request.limit > 0 else PAGE_KEYS_MAX
-        keys_only, rows = request.keys_only, list[tuple[bytes, int, int, int, bytes, int]]()
-        for key, one in self._versions(request.key, request.range_end, revision):
-            value, value_bytes = one.value, len(one.value)
-            if keys_only:
-                value, value_bytes = b"", value_bytes // DROPPED_BYTES_PER_BYTE
-            left_bytes -= len(key) + value_bytes + VERSION_OVERHEAD_BYTES
-            if len(rows) == length_max or (left_bytes < 0 and (rows or request.small)):
+        rows: list[tuple[bytes, int, int, int, bytes | memoryview, int]] = []
+        keys_only, live_kind, next_key = request.keys_only, LIVE[0], b""
+        bytes_max, weight = _page_bytes(request), DROPPED_BYTES_PER_BYTE if keys_only else 1
+        keys_bytes = values_bytes = charged_bytes = 0
+        charge = self._keys.meter.charge
+        one: _Uncopied | Version | None
+        self._keys.seek()
+        span = request.key, request.range_end, revision
+        # This loop is most of a list's cost. For most keys, it calls no Python function.
+        for record_key, data in self._candidates(self._records.scan, *span):
+            if record_key[0] != live_kind:
+                one = self._version(record_key, data, revision)
+            elif (one := _decode_newest(data).now).mod_revision > revision:
+                charge(1 + len(record_key) // SCANNED_KEY_BYTES_PER_UNIT, len(data))
+                one = self._version(record_key, data, revision)
+            if one is None:
+                continue
+            key, value = record_key[1:], one.value
+            keys_bytes += len(key) + VERSION_OVERHEAD_BYTES
+            values_bytes += len(value)
+            if keys_bytes - charged_bytes > UNCHARGED_BYTES_MAX:
+                charge((keys_bytes - charged_bytes) // SCANNED_KEY_BYTES_PER_UNIT)
+                charged_bytes = keys_bytes
+            is_full = keys_bytes + values_bytes // weight > bytes_max or keys_bytes > PAGE_BYTES
+            if len(rows) == length_max or (is_full and (rows or request.small)):
+                next_key = key
                 break
+            value = b"" if keys_only else value
             # encoded like a KeyValue, and faster
             rows.append((key, one.create_revision, one.mod_revision, one.version, value, one.lease))
-        else:
-            return PageResponse(encode(rows), len(rows))
+        charge((keys_bytes - charged_bytes) // SCANNED_KEY_BYTES_PER_UNIT, values_bytes)
         count = 0
-        if request.count and 0 < request.limit == len(rows):
-            count = len(rows) + self._count_at(key, request.range_end, revision)
-        return PageResponse(encode(rows), len(rows), key, count)
+        if next_key and request.count and 0 < request.limit == len(rows):
+            count = len(rows) + self._count_at(next_key, request.range_end, revision)
+        return PageResponse(encode(rows), len(rows), next_key, count)
 
     def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
         """Count the keys in [key, range_end). Set `use_index` only after a large count."""
@@ -303,23 +342,29 @@ class Ranges:
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Version]]:
         """The keys that existed at a revision, whether or not they still exist."""
-        keys, moment = self._keys, (revision, LAST, LAST)
-        records: Iterable[tuple[bytes, bytes]]
-        records = keys.scan(*bounds(LIVE, key, range_end), reverse=reverse)
-        if revision < keys.newest_revision:
+        records = self._candidates(self._keys.scan, key, range_end, revision, reverse=reverse)
+        for record_key, data in records:
+            if (version := self._version(record_key, data, revision)) is not None:
+                yield record_key[1:], version
+
+    def _candidates(
+        self, scan: _Scan, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
+    ) -> Iterable[tuple[bytes, bytes]]:
+        """The Live records from `scan`, and tombstones, of keys that may have existed then."""
+        records = scan(*bounds(LIVE, key, range_end), reverse=reverse)
+        if revision < self._keys.newest_revision:
             tombstones = self._tombstones(key, range_end, revision, reverse=reverse)
             if (first := next(tombstones, None)) is not None:
                 tombstones = chain((first,), tombstones)
-                records = merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
-        version: Version | None
-        live_kind = LIVE[0]
-        for record_key, data in records:
-            if record_key[0] != live_kind:
-                version = keys.before(_decode_dead(data).place, moment)
-            elif (version := _decode_newest(data).now).mod_revision > revision:
-                version = keys.version_at(_decode_live(data), moment)
-            if version is not None:
-                yield record_key[1:], version
+                return merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
+        return records
+
+    def _version(self, record_key: bytes, data: bytes, revision: int) -> Version | None:
+        """The version at a revision of the key that has this Live record or tombstone."""
+        moment = (revision, LAST, LAST)
+        if record_key.startswith(LIVE):
+            return self._keys.version_at(_decode_live(data), moment)
+        return self._keys.before(_decode_dead(data).place, moment)
 
     def _tombstones(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool
