@@ -111,7 +111,6 @@ class Graph:
         self._session_numbers: dict[bytes, int] = {}
         self._session = array("q")
         self._image_lamports = self._image_stamps = Column()
-        self._rows_by_dot = array("q")  # sorted at the first use: readers never need it
         # for each author, the first operation with each counter
         self._chains: list[dict[int, int]] = []
         self._latest: list[int] = []
@@ -128,6 +127,15 @@ class Graph:
     @cached_property
     def _stamp(self) -> array[int]:
         return self._image_stamps.numbers()
+
+    @cached_property
+    def _rows_by_dot(self) -> Sequence[int]:
+        """The image's rows, sorted by stamp and then by session."""
+        rows = range(self.floor)
+        if min(self._image_stamps.steps, default=1) > 0:  # as usual, unless edits were concurrent
+            return rows
+        by_session = sorted(rows, key=self._session.__getitem__)
+        return array("q", sorted(by_session, key=self._stamp.__getitem__))
 
     def __len__(self) -> int:
         return len(self.hashes)
@@ -147,12 +155,9 @@ class Graph:
 
     def row_with(self, dot: bytes) -> int:
         """The first row of the image that has this dot, or FORGOTTEN."""
-        if len(self._rows_by_dot) < self.floor:
-            by_stamp = sorted(range(self.floor), key=self._stamp.__getitem__)
-            self._rows_by_dot = array("q", sorted(by_stamp, key=self._session.__getitem__))
         rows = self._rows_by_dot
-        wanted = self._session_numbers.get(session_of(dot), -1), stamp_of(dot)
-        at = bisect_left(rows, wanted, key=lambda row: (self._session[row], self._stamp[row]))
+        wanted = stamp_of(dot), self._session_numbers.get(session_of(dot), -1)
+        at = bisect_left(rows, wanted, key=lambda row: (self._stamp[row], self._session[row]))
         return rows[at] if at < len(rows) and self.dot(rows[at]) == dot else FORGOTTEN
 
     def past_by_dot(self, tips: Iterable[int]) -> dict[bytes, int]:
