@@ -24,9 +24,11 @@ forgotten. Recent elements keep their parents, and merge with concurrent ones ex
 
 from __future__ import annotations
 
+import gc
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
 from typing import Any
@@ -69,6 +71,21 @@ class SequenceImage(Struct, frozen=True, array_like=True):
             and len(self.children) == len(self.distances) == len(self.rights)
         ):
             raise ValueError("the columns of a sequence differ in length")
+
+
+@contextmanager
+def _without_collector() -> Iterator[None]:
+    """Pause the garbage collector while we create many objects, none of which is garbage.
+
+    They would start a search of the program's whole heap, which takes longer than creating them.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class ElementSequence:
@@ -302,6 +319,7 @@ class ElementSequence:
                 yield index, start, end - start, part
                 start = end
 
+    @_without_collector()
     def load(self, image: SequenceImage) -> None:
         """Import an image. The sequence must be new."""
         assert not self.elements, "only a new sequence loads an image"

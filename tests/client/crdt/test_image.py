@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import zlib
 from collections.abc import Callable
+from functools import partial
 from itertools import permutations
 from random import Random
 
@@ -16,6 +18,8 @@ from msgspec.structs import replace
 
 from dwcp.crdt import Document, Operation
 from dwcp.crdt.columns import Column
+from dwcp.crdt.coverage import dot_in, session_of
+from dwcp.crdt.graph import FORGOTTEN
 from dwcp.crdt.image import Image, ObjectImage, decode_image
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.wire.documents.frontiers import compress_image, decompress_image, image_digest
@@ -61,6 +65,40 @@ def test_a_keystroke_takes_less_than_two_bytes() -> None:
     image = image_of(notes)
     assert len(image) < 2 * 500
     assert [name for name in notes.graph.hashes if name in decompress_image(image)] == notes.heads
+
+
+@pytest.mark.parametrize("authors", [1, 3])
+def test_each_row_is_found_by_its_dot(authors: int) -> None:
+    notes = document()
+    for author in range(authors):
+        clock = partial(int, 1000 * (authors - author))
+        copy = Document(notes.name, dataclasses.replace(rules(), now_ms=clock))
+        for at in range(5):
+            notes.receive(typed(copy, author, "x", at))
+    graph = opened(image_of(notes)).graph
+    rows = list(range(5 * authors))
+    assert [graph.row_with(graph.dot(row)) for row in rows] == rows
+    assert graph.row_with(dot_in(session_of(graph.dot(0)), 99)) == FORGOTTEN
+    assert graph.row_with(dot_in(bytes(14), 1)) == FORGOTTEN
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_building_the_tree_pauses_the_garbage_collector(*, is_enabled: bool) -> None:
+    backwards = ElementSequence("", int)
+    for number in range(5000):
+        backwards.insert(number, number, "x", right=not number)
+    image, before = backwards.image(), gc.get_stats()[0]["collections"]
+    thresholds = gc.get_threshold()
+    try:
+        gc.set_threshold(700)
+        if not is_enabled:
+            gc.disable()
+        ElementSequence("", int).load(image)
+        assert gc.isenabled() == is_enabled
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.enable()
+    assert gc.get_stats()[0]["collections"] - before <= 3
 
 
 def test_a_reader_builds_no_tree(monkeypatch: pytest.MonkeyPatch) -> None:
