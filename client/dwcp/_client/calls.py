@@ -337,7 +337,7 @@ class Calls:
         Other clients' operations may run between them. If one is refused, the others still run.
 
         Args:
-            *operations: 1 to 1,024 operations: `Put`, `Get`, `Delete`, `Txn`, or etcd's requests.
+            *operations: 1 to 4,096 operations: `Put`, `Get`, `Delete`, `Txn`, or etcd's requests.
                 Plain bytes are a payload for `command`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
