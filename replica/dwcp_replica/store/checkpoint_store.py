@@ -21,7 +21,7 @@ VIEWS_MAX: Final = 4
 REPLACED_PER_LOG_BYTE: Final = 4
 """Ordinary writes add less history than this for each byte of log."""
 PENDING_KEYS_STEP: Final = 16_384
-"""A large delete makes a checkpoint due after this many keys, so that none has much to save."""
+"""A checkpoint is due when this many pending keys are gone, so that none has much to save."""
 
 
 class CheckpointStore:
@@ -52,7 +52,7 @@ class CheckpointStore:
         """Count an executed entry. If a checkpoint is due, make it and return its digest.
 
         Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
-        entries, after large deletes or copies (`ignore_value`), and when a user wants the space
+        entries, large compactions or copies (`ignore_value`), and when a user wants the space
         back. All members agree on this, because they count from the checkpoint before. They must:
         a checkpoint can move the bounds of the digest's ranges.
 
@@ -61,7 +61,8 @@ class CheckpointStore:
         """
         parameters = self._store.record.parameters
         self._log_bytes += body_bytes
-        stored_bytes, defragments, replaced_bytes, pending_steps = self._measure()
+        stored_bytes, defragments, replaced_bytes, pending = self._measure()
+        self._before = (*self._before[:3], max(self._before[3], pending))
         changed_bytes = max(
             self._log_bytes,
             self._before[0] - stored_bytes,
@@ -71,7 +72,7 @@ class CheckpointStore:
             self._store.applied_index % parameters.checkpoint_interval == 0
             or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
             or defragments != self._before[1]
-            or pending_steps != self._before[3]
+            or self._before[3] - pending >= PENDING_KEYS_STEP
             # Only a restored store begins with a compacted history.
             or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
@@ -79,8 +80,8 @@ class CheckpointStore:
 
     def _measure(self) -> tuple[int, int, int, int]:
         quota = self._store.key_store.quota
-        pending_steps = self._store.key_store.keys.records.pending_count // PENDING_KEYS_STEP
-        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes, pending_steps
+        pending = self._store.key_store.keys.records.pending_count
+        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes, pending
 
     def checkpoint(self) -> bytes:
         """Make a checkpoint of the store's current state. Returns the digest."""

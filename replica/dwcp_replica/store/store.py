@@ -396,7 +396,7 @@ class Store:
         self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
-        self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_pending
+        self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_work
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
         self.failed: FailedSteps = FailedSteps(self.storage)

@@ -13,7 +13,7 @@ oldest events as it has added. Compaction thus keeps up with any rate of writes,
 more than it must. If the history is too large for another reason, such as a smaller quota, each
 entry deletes one slice.
 
-Each entry also finishes a slice of a large delete (pending_deletes.py).
+Each entry also weighs a slice of a large delete (pending_deletes.py).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ EVENTS_PER_SLICE: Final = 512
 SLICES_PER_REQUEST: Final = 192
 """Enough to free `quota.REQUEST_BYTES`, even if the history consists of the smallest events."""
 URGENT_SLICES_MAX: Final = 32
-"""A nearly full store finishes this many slices of a delete at once, to make room for puts."""
+"""A nearly full store weighs this many slices of a delete at once, to make room for puts."""
 AHEAD_BYTES_MAX: Final = 32 * 1024
 """A request frees a little more than it must, so that most small ones need not compact."""
 STEPS: Final = 16
@@ -48,7 +48,7 @@ class Compactor:
     def has_work(self) -> bool:
         """True if there is something to delete, whether or not clients send requests."""
         keys = self._keys
-        return keys.has_garbage or keys.records.has_pending or self._excess_bytes > 0
+        return keys.has_garbage or keys.records.has_work or self._excess_bytes > 0
 
     def is_due(self, now_ms: int) -> bool:
         """True if `advance` would change something."""
@@ -56,11 +56,11 @@ class Compactor:
         return is_scheduled or self._needs_mark(now_ms) or self.has_work
 
     def advance(self, now_ms: int, *, is_idle: bool) -> None:
-        """Begin an entry: follow the schedule, and delete one slice of keys and one of events."""
+        """Begin an entry: follow the schedule, weigh a slice of deleted keys, and delete events."""
         keys, head = self._keys, self._keys.head
         for _ in range(URGENT_SLICES_MAX):
-            keys.records.finish_slice(is_short=not (is_idle or self._quota.is_nearly_full))
-            if not (keys.records.has_pending and self._quota.is_nearly_full):
+            keys.records.advance(is_short=not (is_idle or self._quota.is_nearly_full))
+            if not (keys.records.has_work and self._quota.is_nearly_full):
                 break
         if (revision := self._scheduled(now_ms)) > head.compacted:
             head.compact(revision)

@@ -9,7 +9,7 @@ background, so that a request rarely has to.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 from dwcp_replica.store.layout import LIVE, after
@@ -88,9 +88,9 @@ class KeyIndex:
             self._drop_if_empty(at)
             start = end
 
-    def restored(self, records: Mapping[bytes, bytes | None]) -> None:
+    def restored(self, keys: Iterable[bytes]) -> None:
         """Update the index after records were undone, whether or not it had their changes."""
-        for key in records:
+        for key in keys:
             if key.startswith(LIVE):
                 self._stale.add(self._bounds[bisect_right(self._bounds, key) - 1])
 

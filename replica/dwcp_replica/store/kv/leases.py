@@ -286,7 +286,7 @@ class Leases:
         """Delete a lease and its keys in one revision. Returns the number of keys."""
         prefix = ATTACHED + signed(id_)
         keys = self._keys.list_keys(prefix, after(prefix), len(prefix))
-        self._keys.delete(keys)
+        self._keys.delete(keys, prefix, after(prefix))
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._records.remove(RENEWAL + number(lease.renewal))

@@ -73,7 +73,7 @@ SLICE_BYTES_MAX: Final = 8 * 1024**2
 """`collect` stops after this many bytes of events."""
 AT_ONCE_KEYS_MAX: Final = 256
 AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
-"""A revision leaves the deleted keys beyond these limits to later entries (pending_deletes.py)."""
+"""A revision only lists the deleted keys beyond these limits (pending_deletes.py)."""
 
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
@@ -194,8 +194,7 @@ class Mvcc:
                 keys = [kv.key for kv in prev_kvs]
             else:
                 keys = self.list_keys(low, high, len(LIVE))
-            self.delete(keys)
-        self.records.note_gap(low, high)
+            self.delete(keys, low, high)
         return DeleteRangeResponse(len(keys), tuple(prev_kvs) if request.prev_kv else ())
 
     def compact(self, request: CompactionRequest) -> CompactionResponse | Failure:
@@ -289,11 +288,12 @@ class Mvcc:
             keys += part
         return keys
 
-    def delete(self, keys: list[bytes]) -> None:
-        """Delete existing keys, as part of the current revision."""
+    def delete(self, keys: list[bytes], low: bytes, high: bytes) -> None:
+        """Delete all the keys between two record keys, as part of the current revision."""
         for done, key in enumerate(keys):
             if self._sub >= AT_ONCE_KEYS_MAX or self._deleted_bytes >= AT_ONCE_BYTES_MAX:
                 self._delete_later(keys[done:])
+                self.records.note_gap(low, high)
                 return
             data = self.records.get(LIVE + key)
             assert data is not None, "a key that is deleted exists"
@@ -323,6 +323,8 @@ class Mvcc:
         if not self.has_garbage:
             return 0
         compacted = self.head.compacted
+        if dropped := self.records.drop(compacted, events_max):
+            return dropped
         scan = self._event_log.scan(self.head.collected, compacted + 1)
         events, is_all = _first_events(scan, events_max, SLICE_BYTES_MAX)
         self.head.collect_to((compacted + 1, 0))

@@ -1,4 +1,4 @@
-"""Large deletes: they take effect at one revision, and later log entries do the work in slices.
+"""Large deletes: they only list their keys, whose records stay in place until they are compacted.
 
 To delete a key is to remove its Live record, and to write an event and a tombstone. For many keys
 at once, this would stop every member for seconds, and keep all their values in memory. So a large
@@ -7,10 +7,15 @@ other keys follow in order. The listed keys are *pending*: their Live records ar
 
 `KeyRecords` shows the records as if the work were done. It hides the Live and attachment records
 of pending keys, and derives their events and tombstones from the Live records. So reads, watches
-and writes need not know about pending keys. Only the quota does: they count as data.
+and writes need not know about pending keys. A compaction beyond the delete removes their records,
+and never has to write their events or tombstones.
 
-To *finish* a key is to really change its records. Each log entry finishes a slice of the oldest
-pending keys. A key is also finished before it is written again, and before its event is compacted.
+For the quota, pending keys are history. But their size is unknown until their records are read. So
+each log entry *weighs* a slice of them, and the others still count as data.
+
+To *finish* a key is to really write its event and tombstone. This happens before the key is written
+again, in a compaction at exactly its revision, and while too many keys are pending.
+
 All of this follows from the log, and the lists are replicated state. So members have the same
 digest after each entry, and a restart, a state transfer or a restore continues the work.
 """
@@ -20,10 +25,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import filterfalse, islice
+from itertools import chain, islice, takewhile
 from typing import Any, Final, TypeVar
 
-from sortedcontainers import SortedDict, SortedList
+from msgspec import Struct
+from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps
@@ -34,20 +40,26 @@ from dwcp_replica.store.layout import (
     LIVE,
     PENDING,
     Live,
+    Version,
     after,
     decoder,
     encode,
     event_key,
     event_place,
+    record_bytes,
     signed,
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRITE_UNITS, Meter
 from dwcp_replica.store.undo import UndoRecords
 
+PENDING_KEYS_MAX: Final = 1_000_000
+"""Each needs memory: its name, and about 130 bytes."""
 LIST_KEYS_MAX: Final = 128
 LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
 SLICE_KEYS_MAX: Final = 2048
+WEIGHED_PER_FINISHED: Final = 4
+"""A slice weighs this many times more keys than it finishes, because that is faster."""
 SLICE_BYTES_MAX: Final = 4 * 1024**2
 SHORT_SLICES_PER_SLICE: Final = 4
 """An entry with requests finishes only a short slice, because its clients wait."""
@@ -55,15 +67,33 @@ KEY_BYTE_WEIGHT: Final = 8
 """Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
 PASSED_MAX: Final = 8
 """A scan passes this many hidden records in a row. Then it jumps to the end of their gap."""
-CUTS_MAX: Final = 4096
-"""After a larger undo, all gaps are forgotten."""
+EDGES_MIN: Final = 4096
+"""So many edges of gaps are kept, however few keys are pending."""
 
 _KEY_STARTS: Final = {LIVE: 1, DEAD: 1, ATTACHED: 9}
 """Where the key starts in the record keys that belong to it."""
 _EVENT_KEY_BYTES: Final = len(event_key(0, 0))
 _Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
+
+
+class _List(Struct, array_like=True, gc=False):
+    """Deleted keys, of which the first `weighed` have `size_bytes`. A finished key is empty."""
+
+    keys: list[bytes]
+    weighed: int = 0
+    size_bytes: int = 0
+
+
+class _Newest(Struct, array_like=True, gc=False):
+    """A Live record without its tip, which takes most of the time to decode."""
+
+    now: Version
+
+
+_NO_LIST: Final = _List([])
 _decode_live = decoder(Live)
-_decode_list = decoder(list[bytes])
+_decode_newest = decoder(_Newest)
+_decode_list = decoder(_List)
 
 
 class _Gaps:
@@ -77,12 +107,19 @@ class _Gaps:
         self._edges: list[bytes] = []
         """The start and the end of each gap, ascending."""
 
+    def __len__(self) -> int:
+        return len(self._edges)
+
     def mark(self, low: bytes, high: bytes, *, is_gap: bool) -> None:
         """Make [low, high) part of a gap, or of none."""
         start, end = bisect_left(self._edges, low), bisect_right(self._edges, high)
         self._edges[start:end] = [
             edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap
         ]
+
+    def contains(self, key: bytes) -> bool:
+        """True if this record key is in a gap."""
+        return bisect_right(self._edges, key) % 2 == 1
 
     def around(self, key: bytes) -> tuple[bytes, bytes, bool]:
         """The gap with this record key and True, or its kind's space between two gaps and False."""
@@ -102,20 +139,25 @@ class KeyRecords:
         self._meter = meter
         self._event_log = EventLog(records)
         self._lists: Any = SortedDict()
-        """The lists by their record keys. Empty bytes stand for a finished key."""
+        """The lists by their record keys."""
+        self._unweighed: Any = SortedSet()
+        """The record keys of the lists that are not completely weighed."""
+        self.weighed_bytes = 0
+        """The size of the records of the pending keys that were weighed."""
         self._pending: dict[bytes, bytes] = {}
         """For each pending key, the record key of its list."""
         self._order: Any = None
         """The pending keys in order, once a read of an old revision has needed them."""
         self._gaps = _Gaps()
         self.digest = records.digest
-        stored = records.scan(PENDING, after(PENDING))
-        self._remember({name: _decode_list(data) for name, data in stored})
+        for name, data in records.scan(PENDING, after(PENDING)):
+            self._remember(name, one := _decode_list(data))
+            self._join(name, one.keys)
 
     @property
-    def has_pending(self) -> bool:
-        """True while some keys are pending."""
-        return bool(self._pending)
+    def has_work(self) -> bool:
+        """True if `advance` would change something."""
+        return bool(self._unweighed) or len(self._pending) > PENDING_KEYS_MAX
 
     @property
     def pending_count(self) -> int:
@@ -195,10 +237,11 @@ class KeyRecords:
     def _gap_around(self, hidden: bytes) -> tuple[bytes, bytes]:
         low, high, is_gap = self._gaps.around(hidden)
         if not is_gap:
-            earlier = (key for key, _ in self._records.scan(low, hidden, reverse=True))
-            low = next((key + b"\0" for key in earlier if not self._is_pending(key)), low)
+            start, pending = _KEY_STARTS[hidden[:1]], self._pending
+            earlier = self._records.scan(low, hidden, reverse=True)
+            low = next((key + b"\0" for key, _ in earlier if key[start:] not in pending), low)
             later = self._records.keys(hidden, high)
-            high = next((key for key in later if not self._is_pending(key)), high)
+            high = next((key for key in later if key[start:] not in pending), high)
             self._gaps.mark(low, high, is_gap=True)
             low, high, _ = self._gaps.around(hidden)
         return low, high
@@ -212,35 +255,35 @@ class KeyRecords:
     def _position(self, key: bytes) -> Position:
         name = self._pending[key]
         revision, first = event_place(name)
-        return revision, first + self._lists[name].index(key)
+        return revision, first + self._lists[name].keys.index(key)
 
     def _key_at(self, position: Position) -> bytes:
         """The pending key whose event has this position, or empty bytes."""
         if at := self._lists.bisect_right(_list_name(position)):
-            name, keys = self._lists.peekitem(at - 1)
+            name, one = self._lists.peekitem(at - 1)
             revision, first = event_place(name)
-            if revision == position[0] and position[1] - first < len(keys):
-                return bytes(keys[position[1] - first])
+            if revision == position[0] and position[1] - first < len(one.keys):
+                return bytes(one.keys[position[1] - first])
         return b""
 
     def _tombstone(self, key: bytes) -> bytes:
         tip = self._live(key).tip
         return encode(((*self._position(key), tip.place[2] + 1), *jumps(tip, self._event_log.get)))
 
-    def _listed(self, start: bytes) -> Iterator[tuple[Position, bytes]]:
-        """The pending keys in the order of their events, from the list that reaches `start` on."""
-        for name in self._lists.islice(max(0, self._lists.bisect_right(start) - 1)):
+    def _listed(self, start: Position = (0, 0)) -> Iterator[tuple[Position, bytes]]:
+        """The pending keys in the order of their events, from the event at `start` on."""
+        for name in self._lists.islice(max(0, self._lists.bisect_right(_list_name(start)) - 1)):
             revision, first = event_place(name)
-            for sub, key in enumerate(self._lists[name], first):
-                if key:
-                    yield (revision, sub), key
+            if revision >= start[0]:
+                for sub, key in enumerate(self._lists[name].keys, first):
+                    if key and (revision, sub) >= start:
+                        yield (revision, sub), key
 
     def _events(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for position, key in self._listed(PENDING + low[1:]):
+        for position, key in self._listed(event_place(low)):
             if (record_key := event_key(*position)) >= high:
                 return
-            if record_key >= low:
-                yield record_key, _event(key, self._live(key))
+            yield record_key, _event(key, self._live(key))
 
     # --- writing -------------------------------------------------------------------------------
 
@@ -264,121 +307,186 @@ class KeyRecords:
         self._records.remove(key)
 
     def _before_write(self, record_key: bytes) -> None:
-        if self._is_pending(record_key):
-            key = record_key[_KEY_STARTS[record_key[:1]] :]
-            with self._meter.exempt():  # the same write would fit its budget a moment later
-                size_bytes = self._finish([(self._position(key), key)])
+        if (start := _KEY_STARTS.get(record_key[:1])) is None:
+            return
+        if (key := record_key[start:]) in self._pending:
+            with self._meter.exempt():  # a write must fit its budget whether or not it comes first
+                _, size_bytes = self._finish([(self._position(key), key)])
                 self._meter.charge(WRITE_UNITS, written_bytes=size_bytes)
-        self._gaps.mark(record_key, record_key + b"\0", is_gap=False)
+        self._cut(record_key)
+
+    def _cut(self, visible: bytes) -> None:
+        """Take a record key out of its gap."""
+        if self._gaps.contains(visible):
+            self._gaps.mark(visible, visible + b"\0", is_gap=False)
+            self._limit_gaps()
+
+    def _limit_gaps(self) -> None:
+        if len(self._gaps) > self._edges_max:
+            self._gaps = _Gaps()
+
+    @property
+    def _edges_max(self) -> int:
+        """To find the gaps again costs less than the writes that have made this many edges."""
+        return max(EDGES_MIN, len(self._pending) // 2)
 
     def delete_later(self, keys: Sequence[bytes], position: Position) -> None:
         """Make existing keys pending. The first event gets `position`, and the others follow."""
-        lists: dict[bytes, list[bytes]] = {}
         start = 0
         while start < len(keys):
             part = list(keys[start : start + LIST_KEYS_MAX])
             del part[1 + LIST_BYTES_MAX // max(map(len, part)) :]
-            lists[_list_name((position[0], position[1] + start))] = part
+            self._store(name := _list_name((position[0], position[1] + start)), _List(part))
+            self._join(name, part)
             start += len(part)
-        self._store(lists)
 
     def note_gap(self, low: bytes, high: bytes) -> None:
-        """Note that all keys between these Live record keys were just deleted."""
-        if self._pending and low < high:
-            self._gaps.mark(low, high, is_gap=True)
+        """Note that all keys between these record keys were just deleted, and some are pending."""
+        self._gaps.mark(low, high, is_gap=True)
 
-    def finish_slice(self, *, is_short: bool = False) -> None:
-        """Finish the oldest pending keys."""
+    def advance(self, *, is_short: bool = False) -> None:
+        """Do one slice of the work that deletes leave to later entries."""
         parts = SHORT_SLICES_PER_SLICE if is_short else 1
-        listed = islice(self._listed(PENDING), max(1, SLICE_KEYS_MAX // parts))
-        self._finish(listed, SLICE_BYTES_MAX // parts)
+        keys_max, bytes_max = max(1, SLICE_KEYS_MAX // parts), SLICE_BYTES_MAX // parts
+        if self._unweighed:
+            self._weigh(keys_max * WEIGHED_PER_FINISHED, bytes_max)
+        if (excess := len(self._pending) - PENDING_KEYS_MAX) > 0:
+            self._finish(islice(self._listed(), min(excess, keys_max)), bytes_max)
+
+    def _weigh(self, keys_max: int, bytes_max: int) -> None:
+        get = self._records.get
+        while self._unweighed and keys_max > 0 and bytes_max > 0:
+            old = self._lists[name := self._unweighed[0]]
+            weighed, size_bytes = old.weighed, old.size_bytes
+            for key in old.keys[weighed : weighed + keys_max]:
+                weighed += 1
+                if key:
+                    data = get(record_key := LIVE + key) or b""
+                    size_bytes += record_bytes(record_key, data)
+                    if lease := _decode_newest(data).now.lease:
+                        size_bytes += record_bytes(ATTACHED + signed(lease) + key, b"")
+                    if (bytes_max := bytes_max - KEY_BYTE_WEIGHT * len(key) - len(data)) <= 0:
+                        break
+            self._store(name, _List(old.keys, weighed, size_bytes))
+            keys_max -= weighed - old.weighed
 
     def finish_events(self, positions: Iterable[Position]) -> None:
         """Finish the keys whose events have these positions."""
         if self._pending:
             self._finish([(at, key) for at in positions if (key := self._key_at(at))])
 
-    def _finish(self, listed: Iterable[tuple[Position, bytes]], bytes_max: int = UNLIMITED) -> int:
-        """Finish keys, until their size is `bytes_max`. Returns their size."""
+    def drop(self, compacted: int, keys_max: int) -> int:
+        """Remove some keys that were deleted before a compacted revision. Returns their number."""
+        listed = takewhile(lambda one: one[0][0] < compacted, islice(self._listed(), keys_max))
+        return self._finish(listed, SLICE_BYTES_MAX, has_history=False)[0]
+
+    def _finish(
+        self,
+        listed: Iterable[tuple[Position, bytes]],
+        bytes_max: int = UNLIMITED,
+        *,
+        has_history: bool = True,
+    ) -> tuple[int, int]:
+        """Finish keys, until their size is `bytes_max`. Returns their number and their size."""
         get, event_at, pending = self._records.get, self._event_log.get, self._pending
         removed: dict[bytes, bytes] = {}
         tombstones: dict[bytes, bytes] = {}
         events: dict[Position, bytes] = {}
-        lists: dict[bytes, list[bytes]] = {}
-        name, keys, first, size_bytes = b"", [b""], 0, 0
+        lists: dict[bytes, _List] = {}
+        finished: list[bytes] = []
+        name, one, first, size_bytes = b"", _NO_LIST, 0, 0
         for position, key in listed:
             record_key = LIVE + key
             data = removed[record_key] = get(record_key) or b""
             live = _decode_live(data)
-            now, tip = live.now, live.tip
-            jump, further = jumps(tip, event_at)
-            events[position] = encode((key, True, now, tip.place, jump, b""))
-            tombstones[DEAD + key] = encode(((*position, tip.place[2] + 1), jump, further))
+            now, tip, weight = live.now, live.tip, record_bytes(record_key, data)
+            if has_history:
+                jump, further = jumps(tip, event_at)
+                events[position] = encode((key, True, now, tip.place, jump, b""))
+                tombstones[DEAD + key] = encode(((*position, tip.place[2] + 1), jump, further))
             if now.lease:
-                removed[ATTACHED + signed(now.lease) + key] = b""
+                removed[attached := ATTACHED + signed(now.lease) + key] = b""
+                weight += record_bytes(attached, b"")
             if pending[key] != name:
                 name = pending[key]
-                keys, first = lists.setdefault(name, self._lists[name].copy()), event_place(name)[1]
-            keys[position[1] - first] = b""
+                old, first = self._lists[name], event_place(name)[1]
+                one = lists.setdefault(name, _List(old.keys.copy(), old.weighed, old.size_bytes))
+            one.keys[position[1] - first] = b""
+            if position[1] - first < one.weighed:
+                one.size_bytes -= weight
+            finished.append(key)
             size_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
             if size_bytes >= bytes_max:
                 break
-        if events:
-            self._store(lists)
+        if finished:
+            for name, one in lists.items():
+                self._store(name, one)
+            self._leave(finished)
             self._event_log.insert(events)
             self._records.move_to_history(removed, tombstones)
-        return size_bytes
+        return len(finished), size_bytes
 
-    def _store(self, lists: dict[bytes, list[bytes]]) -> None:
-        # The records come first: after an exception, `undone` repairs only the lists that they had.
-        for name, keys in lists.items():
-            if any(keys):
-                self._records.set(name, encode(keys))
-            else:
-                self._records.remove(name)
-        self._remember(lists)
+    def _store(self, name: bytes, one: _List) -> None:
+        # The record comes first: after an exception, `undone` repairs only the lists that changed.
+        if any(one.keys):
+            self._records.set(name, encode(one))
+        else:
+            self._records.remove(name)
+        self._remember(name, one)
 
-    def _remember(self, lists: dict[bytes, list[bytes]]) -> list[bytes]:
-        """Bring the copy in memory up to date. Returns the keys that have joined or left a list."""
-        left: list[bytes] = []
-        joined: dict[bytes, bytes] = {}
-        for name, keys in lists.items():
-            before = {b"", *self._lists.pop(name, ())}
-            left += before.difference(keys, (b"",))
-            joined.update(dict.fromkeys(filterfalse(before.__contains__, keys), name))
-            if any(keys):
-                self._lists[name] = keys
-        for key in left:
-            self._pending.pop(key, None)
+    # --- the copy in memory --------------------------------------------------------------------
+
+    def _remember(self, name: bytes, one: _List) -> None:
+        self.weighed_bytes += one.size_bytes - self._lists.get(name, _NO_LIST).size_bytes
+        if any(one.keys):
+            self._lists[name] = one
+        else:
+            self._lists.pop(name, None)
+        if any(one.keys[one.weighed :]):
+            self._unweighed.add(name)
+        else:
+            self._unweighed.discard(name)
+
+    def _join(self, name: bytes, keys: Iterable[bytes]) -> None:
+        joined = dict.fromkeys(filter(None, keys), name)
         self._pending.update(joined)
+        if self._order is not None:
+            self._order.update(joined)
+
+    def _leave(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            if self._pending.pop(key, None) and self._order is not None:
+                self._order.remove(key)
         if not self._pending:
             self._gaps, self._order, self._pending = _Gaps(), None, {}  # a dict never shrinks
-        elif self._order is not None:
-            for key in left:
-                self._order.discard(key)
-            self._order.update(joined)
-        return [*left, *joined]
+        self._limit_gaps()
 
-    def undone(self, restored: Mapping[bytes, bytes | None]) -> Mapping[bytes, bytes | None]:
-        """Follow an undo. Returns the Live records that may have changed, as `get` shows them."""
-        lists = {
-            name: [] if data is None else _decode_list(data)
-            for name, data in restored.items()
-            if name.startswith(PENDING)
-        }
-        if not (lists or self._pending):
+    def undone(self, restored: Mapping[bytes, bytes | None]) -> Iterable[bytes]:
+        """Follow an undo. Returns the keys of the records that may have appeared or disappeared."""
+        left: list[bytes] = []
+        joined: dict[bytes, set[bytes]] = {}
+        for name, data in restored.items():
+            if name.startswith(PENDING):
+                one = _NO_LIST if data is None else _decode_list(data)
+                before, now = {b"", *self._lists.get(name, _NO_LIST).keys}, {b"", *one.keys}
+                left += before - now
+                joined[name] = now - before
+                self._remember(name, one)
+        if not (joined or self._pending):
             return restored
-        changed = [*restored, *(LIVE + key for key in self._remember(lists))]
-        shown = {key: self.get(key) for key in changed if key.startswith(LIVE)}
-        if len(shown) > CUTS_MAX:
+        moved = [*left, *chain(*joined.values())]
+        self._leave(moved)
+        for name, keys in joined.items():
+            self._join(name, keys)
+        changed = [key for key in restored if key.startswith(LIVE)]
+        changed += [LIVE + key for key in moved]
+        if len(changed) > self._edges_max // 4:
             self._gaps = _Gaps()
-            return shown
-        for key, data in shown.items():
-            if data is not None:
-                attached = ATTACHED + signed(_decode_live(data).now.lease) + key[1:]
-                for visible in (key, attached):
-                    self._gaps.mark(visible, visible + b"\0", is_gap=False)
-        return shown
+        for key in changed if self._gaps else ():
+            if (data := self.get(key)) is not None:
+                self._cut(key)
+                self._cut(ATTACHED + signed(_decode_newest(data).now.lease) + key[1:])
+        return changed
 
 
 def _list_name(position: Position) -> bytes:

@@ -3,9 +3,9 @@
 The *size* counts every record as it is stored (`layout.record_bytes`), and the state of a user's
 machine. It has two parts:
 
-- *History* is what a compaction can delete: events and tombstones. It may take three quarters of
-  what the data leaves free. Beyond that, the store compacts itself (compaction.py). History is
-  therefore no reason to refuse a write.
+- *History* is what a compaction can delete: events, tombstones, and the records that a large delete
+  has left in place. It may take three quarters of what the data leaves free. Beyond that, the store
+  compacts itself (compaction.py). History is therefore no reason to refuse a write.
 - *Data* is the rest. If it would exceed 15/16 of the quota, the store raises NOSPACE. The last
   sixteenth leaves watches some history. The alarm ends when the data is down to 14/16.
 
@@ -65,7 +65,7 @@ class Quota:
     @property
     def history_bytes(self) -> int:
         """The part of the size that a compaction can delete."""
-        return self._records.history_bytes
+        return self._records.history_bytes + self._keys.records.weighed_bytes
 
     @property
     def replaced_bytes(self) -> int:

@@ -62,7 +62,7 @@ def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPat
     for key in (b"a", b"b" * 500, b"c" * 500, b"d" * 500):
         run(store, PutRequest(key))
     run(store, DeleteRangeRequest(b"b", b"e"))
-    assert store.keys.records.has_pending
+    assert store.keys.records.pending_count
     costs = set()
     for _ in range(2):
         before = store.meter.used

@@ -1,4 +1,4 @@
-"""A large delete takes effect at once, although later entries do its work in slices."""
+"""A large delete takes effect at once, although its records stay until they are compacted."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import KeyStore, Store, checkpoint_store, failures
 from dwcp_replica.store.kv import mvcc, pending_deletes, ranges
-from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes
+from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.records import MemoryRecords
 from support.store.key_store import UNLIMITED, make, run
 from support.store.small_store import MIB, SmallStore
@@ -80,6 +80,18 @@ def seen(store: KeyStore, rng: Random) -> Iterator[object]:
         yield place, event.key, event.deleted, place[0] > compacted and event.previous
 
 
+def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
+    """Once all is weighed, the data is what clients see, and every other record is history."""
+    store.mark()
+    while store.keys.records.has_work:
+        store.keys.records.advance()
+    stored, shown = dict(records.scan(b"")), store.keys.records.get
+    history = [one for one in stored.items() if one[0].startswith(HISTORY) or shown(one[0]) is None]
+    assert store.quota.history_bytes == sum(record_bytes(*record) for record in history)
+    assert store.quota.size_bytes == sum(record_bytes(*record) for record in stored.items())
+    store.undo()
+
+
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))]
 )
@@ -90,7 +102,9 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     monkeypatch.setattr(pending_deletes, "LIST_KEYS_MAX", 4)
     monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 3)
     monkeypatch.setattr(pending_deletes, "PASSED_MAX", seed % 3)
-    monkeypatch.setattr(pending_deletes, "CUTS_MAX", 20)
+    monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 2)
+    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 20)
+    monkeypatch.setattr(pending_deletes, "EDGES_MIN", (80, 8)[seed // 2])
     monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
     monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
@@ -103,7 +117,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
             for _ in range(rng.randint(1, 2)):
                 observed.append(take(store, random_step(rng, store.revision)))
                 if rng.random() < 0.3:
-                    store.keys.records.finish_slice()
+                    store.keys.records.advance()
                     store.keys.collect(rng.choice((5, 100)))
                 observed += seen(store, rng)
             (store.undo if rng.random() < 0.3 else store.keep)()
@@ -111,13 +125,12 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
             if rng.random() < 0.05:
                 store = KeyStore(records)
             observed += seen(store, rng)
+            check_sizes(store, records)
         run(store, PutRequest(b"last"))
         run(store, CompactionRequest(store.revision))
         while store.compactor.has_work:
             store.advance(0)
-        history = [record for record in records.scan(b"") if record[0].startswith(HISTORY)]
-        assert store.quota.history_bytes == sum(record_bytes(*record) for record in history)
-        assert store.quota.size_bytes == sum(record_bytes(*one) for one in records.scan(b""))
+        check_sizes(store, records)
         kinds = (LIVE, *HISTORY, ATTACHED, PENDING)
         return [*observed, *(list(records.keys(kind, after(kind))) for kind in kinds)]
 
@@ -146,26 +159,68 @@ def stored_keys(store: Store) -> int:
     ],
     ids=["range", "transaction", "lease"],
 )
-def test_each_entry_finishes_one_slice_and_a_restarted_member_has_the_same_digests(
+def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests(
     operation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
+    monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 1)
     log = filled(1000, lease=1)
-    revision = log.store.revision
+    revision, records = log.store.revision, log.store.key_store.keys.records
+    keys = (LIVE + b"00999", ATTACHED + signed(1) + b"00999")
+    key_bytes = sum(record_bytes(key, records.get(key)) for key in keys)
     assert log.run(operation, RangeRequest(*ALL, count_only=True))[1].count == 0
-    assert stored_keys(log.store) == 1000 - mvcc.AT_ONCE_KEYS_MAX
+    assert records.weighed_bytes == 0
     log.apply()
-    assert stored_keys(log.store) == 700 - mvcc.AT_ONCE_KEYS_MAX
+    assert records.weighed_bytes == 300 * key_bytes
     log.run(RangeRequest(b"k"))
-    assert stored_keys(log.store) == 625 - mvcc.AT_ONCE_KEYS_MAX, "a request waits for fewer keys"
+    assert records.weighed_bytes == 375 * key_bytes, "a request waits for fewer keys"
 
     log.store.commit()
     assert isinstance(log.store.storage, MemoryRecords)
     stores = (log.store, Store(log.genesis, records=MemoryRecords(log.store.storage.committed)))
     for log.store in stores:
         assert log.settle() == 2
-        assert (stored_keys(log.store), log.store.revision) == (0, revision + 1)
+        assert log.quota.data_bytes < 1000
+        assert stored_keys(log.store) == 1000 - mvcc.AT_ONCE_KEYS_MAX
+        assert log.store.revision == revision + 1
     assert stores[0].digest() == stores[1].digest()
+
+
+def test_a_later_compaction_removes_the_keys_and_writes_no_history_for_them() -> None:
+    log = filled(1000, lease=1)
+    log.run(LeaseRevokeRequest(1), PutRequest(b"k"))
+    before_bytes = log.quota.replaced_bytes
+    log.run(CompactionRequest(log.store.revision))
+    log.settle()
+    assert (stored_keys(log.store), log.quota.replaced_bytes) == (1, before_bytes)
+    assert log.quota.size_bytes < 1000
+
+
+def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> None:
+    log = filled(1000, bytes(500))
+    log.run(DeleteRangeRequest(*ALL))
+    log.run(CompactionRequest(revision := log.store.revision))
+    log.settle()
+    assert log.quota.size_bytes < 200 * 1000
+    assert len(list(log.store.key_store.keys.events((revision, 0), revision + 1))) == 1000
+
+
+def test_the_number_of_pending_keys_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
+    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 100)
+    log = filled(1000)
+    log.run(DeleteRangeRequest(*ALL))
+    assert (log.settle(), stored_keys(log.store)) == (3, 100)
+
+
+def test_new_keys_among_the_deleted_ones_leave_a_limited_number_of_gaps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(pending_deletes, "EDGES_MIN", 100)
+    log = filled(300)
+    log.run(DeleteRangeRequest(*ALL))
+    log.run(*(PutRequest(b"new%d" % number) for number in range(200)))
+    assert len(log.store.key_store.keys.records._gaps) <= 100
 
 
 @pytest.mark.parametrize(("key", "value"), [(b"", bytes(30_000)), (bytes(400), bytes(26_800))])
@@ -180,7 +235,8 @@ def test_large_keys_and_values_make_the_slices_shorter(
     assert log.settle() == 3
 
 
-def test_checkpoints_are_due_during_a_large_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoints_are_due_while_keys_are_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 0)
     monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 100)
     monkeypatch.setattr(checkpoint_store, "PENDING_KEYS_STEP", 200)
     log = filled(mvcc.AT_ONCE_KEYS_MAX + 500)
@@ -190,7 +246,7 @@ def test_checkpoints_are_due_during_a_large_delete(monkeypatch: pytest.MonkeyPat
     while log.store.has_garbage:
         are_due.append(checkpoints.executed(0) is not None)
         log.apply()
-    assert are_due == [True, False, True, False, True]
+    assert are_due == [False, False, True, False, True]
 
 
 def test_a_restored_store_completes_the_delete() -> None:
