@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
@@ -35,6 +35,8 @@ DATA: Final = "data.mdb"
 RECORD_OVERHEAD_BYTES: Final = 128
 WRITTEN_AT_ONCE: Final = 1000
 """The number of records to write before the event loop can do other work."""
+RECENT_MAX: Final = 1024
+RECENT_VALUE_BYTES_MAX: Final = 4096
 NOW: Final = sys.maxsize
 """Stands for "everything": instead of a checkpoint's index, or of a number of records."""
 
@@ -67,7 +69,7 @@ class _View:
 
     def __init__(self, env: LmdbRecords, transaction: lmdb.Transaction, table: RangeTable) -> None:
         self._env = env
-        self._transaction = transaction
+        self.transaction = transaction
         self._table = table
         self.is_open = True
 
@@ -77,17 +79,16 @@ class _View:
 
     def listing(self, range_: StateRange) -> bytes:
         """See store.records.View."""
-        return self._env.nodes_db.get(self._transaction, LISTING + range_.low) or b""
+        return self._env.nodes_db.get(self.transaction, LISTING + range_.low) or b""
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
         """See store.records.View."""
-        walk = self._env.records_db.walk(self._transaction, range_.low, range_.high)
+        walk = self._env.records_db.walk(self.transaction, range_.low, range_.high)
         return ((key, value()) for key, value in walk)
 
     def close(self) -> None:
         """See store.records.View."""
         if self.is_open:
-            self._transaction.abort()
             self.is_open = False
             self._env.closed(self)
 
@@ -149,6 +150,8 @@ class LmdbRecords:
         self._copying = threading.Lock()
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
+        self._recent: dict[bytes, bytes | None] = {}
+        """The last records that were read from disk. A write reads the old one three times."""
         self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
         """Shortcuts for `_merged`, forwards and backwards. They last until a commit."""
         self._changed: dict[bytes, bytes | None] = {}
@@ -161,6 +164,8 @@ class LmdbRecords:
         held = self._meta_db.get(self._read, _TARGET)
         self._target: Target | None = None
         self._writing: LmdbWriter | None = None
+        self._before: tuple[bytes, int] | None = None
+        """While the file has a part of a write: its header pages and its size before that."""
         if held is not None:
             self._target = msgspec.msgpack.decode(held, type=tuple[int, bytes])
 
@@ -198,7 +203,15 @@ class LmdbRecords:
         held = self._held.values
         if key in held:
             return held[key]
-        return self.records_db.get(self._read, key)
+        recent = self._recent
+        if key in recent:
+            return recent[key]
+        value = self.records_db.get(self._read, key)
+        if value is None or len(value) <= RECENT_VALUE_BYTES_MAX:
+            if len(recent) >= RECENT_MAX:
+                recent.clear()
+            recent[key] = value
+        return value
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
@@ -334,7 +347,7 @@ class LmdbRecords:
 
     def commit(self) -> bool:
         """See store.records.StateRecords. Raises DiskFailure."""
-        self._abort_write()
+        self._writing = None  # its changes are written again
         self._add_layer(NOW)
         return self._write(NOW, NOW) is not None
 
@@ -351,30 +364,27 @@ class LmdbRecords:
 
     def _write(self, upto: int, count_max: int) -> int | None:
         """Continue or start writing. If the map is full, enlarge it and try again."""
-        before_bytes = self.used_bytes
         while True:
             try:
                 self._writing = self._writing or self._begin(upto)
                 if not self._writing.write_some(count_max):
                     return None
             except lmdb.MapFullError:
-                self._abort_write()
-                self._grow()
+                self._map_bytes *= 2
+                self._undo_write()
             except lmdb.PanicError as error:
                 raise DiskFailure(f"the state cannot be written: {error}") from error
             except (lmdb.Error, DiskFull) as error:
                 # LMDB reports a short write as an I/O error. Changes that are not committed stay in
                 # memory.
-                self._abort_write()
+                self._undo_write()
                 self.failure = f"the state cannot be written to {self._directory} ({error})"
                 self.unsaved_bytes = self.held_bytes
                 self._close_views()
-                with suppress(OSError):  # the log needs the space that the attempt has taken
-                    file = self._directory / DATA
-                    os.truncate(file, min(before_bytes, file.stat().st_size))
                 return None
             else:
-                if self.used_bytes > max(before_bytes, self.view_bytes_max):
+                assert self._before is not None, "something was written"
+                if self.used_bytes > max(self._before[1], self.view_bytes_max):
                     self._close_views()
                 return self._written()
 
@@ -390,6 +400,9 @@ class LmdbRecords:
             self.nodes_db: due.nodes,
             self._meta_db: {_TARGET: target},
         }
+        if self._before is None:
+            with _file_errors(), (self._directory / DATA).open("rb") as file:
+                self._before = file.read(2 * self.page_bytes), file.seek(0, os.SEEK_END)
         return LmdbWriter(self._env, upto, changes)
 
     def _due(self, upto: int) -> _Layer:
@@ -405,11 +418,21 @@ class LmdbRecords:
         """The number of layers up to a checkpoint. A failed commit may have left an extra one."""
         return max((n for n, one in enumerate(self._layers, 1) if one.index <= upto), default=0)
 
-    def _abort_write(self) -> None:
-        """Abort the current write. The next one starts again."""
-        if self._writing is not None:
-            self._writing.abort()
-            self._writing = None
+    def _undo_write(self) -> None:
+        """Take back the written part, and open the file again. Raises DiskFailure.
+
+        Nobody may read meanwhile. All views are closed, and a running copy is completed first.
+        """
+        if self._before is None:
+            return
+        (header, size_bytes), self._before = self._before, None
+        with self._copying, _file_errors():
+            self.close()
+            with (self._directory / DATA).open("r+b") as file:
+                if file.read(len(header)) != header:
+                    os.pwrite(file.fileno(), header, 0)
+                file.truncate(size_bytes)  # the log needs the space that the attempt has taken
+            self._open(self._map_bytes)
 
     def _written(self) -> int:
         """A write is complete: drop its changes from memory. Returns the checkpoint's index."""
@@ -417,8 +440,9 @@ class LmdbRecords:
         upto, self._writing = self._writing.upto, None
         written = self._due(upto)
         self._layers = self._layers[self._count(upto) :]
-        self._read.abort()
-        self._read = self._env.begin()
+        old, self._read, self._before = self._read, self._env.begin(), None
+        self._release(old)
+        self._recent.clear()
         self._table = written.table
         self._forget(written)
         self.failure = None
@@ -436,28 +460,22 @@ class LmdbRecords:
         for name in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
             del self._nodes.held[name]
 
-    def _grow(self) -> None:
-        """Double the size of the map.
-
-        Nobody may read meanwhile. All views are closed, and a running copy is completed first.
-        """
-        with self._copying:
-            self._abort_write()
-            self._close_views()
-            self._read.abort()
-            self._map_bytes *= 2
-            self._env.set_mapsize(self._map_bytes)
-            self._read = self._env.begin()
-
     def view(self) -> _View:
         """See store.records.StateRecords."""
-        view = _View(self, self._env.begin(), self._table)
+        # During a write, a new transaction would see a part of it.
+        view = _View(self, self._read if self._before else self._env.begin(), self._table)
         self._views.append(view)
         return view
 
     def closed(self, view: _View) -> None:
         """Called by a view that was closed."""
         self._views.remove(view)
+        self._release(view.transaction)
+
+    def _release(self, read: lmdb.Transaction) -> None:
+        """End a read transaction, unless it is still in use."""
+        if read is not self._read and all(view.transaction is not read for view in self._views):
+            read.abort()
 
     def copy_to(self, directory: Path) -> None:
         """Copy the committed state without free pages. Can run in any thread. Raises DiskFull."""
@@ -480,7 +498,7 @@ class LmdbRecords:
 
     def close(self) -> None:
         """Close the database, without syncing it."""
-        self._abort_write()
+        self._writing = None
         self._close_views()
         self._read.abort()
         self._env.close()
@@ -488,6 +506,14 @@ class LmdbRecords:
     def _close_views(self) -> None:
         for view in list(self._views):
             view.close()
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, lmdb.Error) as error:
+        raise DiskFailure(f"cannot open the state's file: {error}") from error
 
 
 def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> bool:

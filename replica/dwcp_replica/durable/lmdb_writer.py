@@ -1,7 +1,11 @@
-"""Writes the changes of a checkpoint to LMDB in several steps, within one transaction.
+"""Writes the changes of a checkpoint to LMDB in several steps, and in many small transactions.
 
-The event loop can do other work between the steps. Until the transaction is committed, readers see
-the earlier state, and so does a restart after a crash.
+The event loop can do other work between the steps. LMDB keeps a copy of each page that a
+transaction changes, and never frees this memory. Scattered changes need a page each, so a single
+transaction would take hundreds of MiB.
+
+The caller makes the write atomic. It keeps a read transaction of the earlier state open, so that no
+page of this state is reused. To put the earlier header pages back then undoes all transactions.
 """
 
 from __future__ import annotations
@@ -17,12 +21,13 @@ STEPS_MAX: Final = 32
 """A large write takes larger steps. Otherwise changes would pile up faster than it ends."""
 KEY_BYTES_PER_RECORD: Final = 128
 """This many bytes of a long key take as long to write as a record."""
+TRANSACTION_RECORDS_MAX: Final = 1000
 
 
 class LmdbWriter:
     """A write in progress. `changes` are grouped by table, and None removes a record.
 
-    The constructor and `write_some` raise lmdb.Error.
+    `write_some` raises lmdb.Error.
     """
 
     def __init__(
@@ -33,7 +38,7 @@ class LmdbWriter:
     ) -> None:
         self.upto = upto
         """The checkpoint from which a restart continues after this write."""
-        self._write = env.begin(write=True)
+        self._env = env
         self._remaining: list[tuple[LmdbTable, list[bytes], Mapping[bytes, Any]]] = []
         # Work is taken from the ends of the lists. Removals go first, to free their pages.
         for table, values in changes.items():
@@ -44,30 +49,31 @@ class LmdbWriter:
         self._step_min = sum(map(_weight, changes.values())) // STEPS_MAX + 1
 
     def write_some(self, count_max: int) -> bool:
-        """Write this many short records, or more if the write is large. True once committed."""
+        """Write this many short records, or more if the write is large. True once complete."""
         count_max = max(count_max, self._step_min)
         while self._remaining and count_max > 0:
+            with self._env.begin(write=True) as write:
+                count_max -= self._fill(write, min(count_max, TRANSACTION_RECORDS_MAX))
+        return not self._remaining
+
+    def _fill(self, write: lmdb.Transaction, count_max: int) -> int:
+        """Write about this many short records in one transaction. Returns their weight."""
+        left = count_max
+        while self._remaining and left > 0:
             table, keys, values = self._remaining[-1]
-            part = keys[: -count_max - 1 : -1]
-            while len(part) > 1 and _weight(part) > 2 * count_max:
+            part = keys[: -left - 1 : -1]
+            while (weight := _weight(part)) > 2 * left and len(part) > 1:
                 del part[len(part) // 2 :]
             if values[part[0]] is None:
                 for key in part:
-                    table.delete(self._write, key)
+                    table.delete(write, key)
             else:
-                table.put(self._write, part, values)
+                table.put(write, part, values)
             del keys[-len(part) :]
-            count_max -= _weight(part)
+            left -= weight
             if not keys:
                 self._remaining.pop()
-        if self._remaining:
-            return False
-        self._write.commit()
-        return True
-
-    def abort(self) -> None:
-        """Abort the write."""
-        self._write.abort()
+        return count_max - left
 
 
 def _weight(keys: Collection[bytes]) -> int:

@@ -8,9 +8,10 @@ Changes stay in memory until the next checkpoint is stable. This has several adv
   after a restart.
 - If the disk is full, nothing has changed on it, and the commit is tried again later.
 
-*Crashes.* A commit writes new pages, and then one of the two header pages, which name the roots.
-It never overwrites a page of the commit before. LMDB itself would sync between the two steps, on
-the thread that commits, and so stop the event loop. Here a commit is not synced. Instead:
+*Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). Each writes new pages, and then
+one of the two header pages, which name the roots. None overwrites a page of the commit before. LMDB
+itself would sync between the two steps, on the thread that commits, and so stop the event loop.
+Here a commit is not synced. Instead:
 
 1. Another thread syncs the file, and then saves the header pages in a second file.
 2. The next commit waits for this. Its changes stay in memory meanwhile.
@@ -40,6 +41,7 @@ import logging
 import math
 import os
 import shutil
+import struct
 import threading
 import time
 from collections.abc import Callable
@@ -64,6 +66,8 @@ _HEADER: Final = "header"
 _COPY: Final = "copy.tmp"
 _HASH_BYTES: Final = 32
 _SIZE_BYTES: Final = 8
+_TRANSACTION: Final = struct.Struct("=144xQ")
+"""The number of the transaction that wrote a header page (`mm_txnid` of a 64-bit LMDB)."""
 _DAMAGE: Final = (
     lmdb.CorruptedError,
     lmdb.InvalidError,
@@ -316,12 +320,17 @@ def _restore_header(path: Path) -> bool:
             return True
         size_bytes, pages = int.from_bytes(saved[:_SIZE_BYTES], "big"), saved[_SIZE_BYTES:]
         actual, half = file.read(len(pages)), len(pages) // 2
-        # A commit changes only one of the two pages. Reading beyond the end of a file that was cut
-        # would kill the process.
-        is_related = actual[:half] == pages[:half] or actual[half:] == pages[half:]
-        if not is_related or file.seek(0, os.SEEK_END) < size_bytes:
+        # Reading beyond the end of a file that was cut would kill the process.
+        if file.seek(0, os.SEEK_END) < size_bytes or not (
+            _follows(actual[:half], pages[:half]) or _follows(actual[half:], pages[half:])
+        ):
             return False
         if actual != pages:
             file.seek(0)
             file.write(pages)
     return True
+
+
+def _follows(page: bytes, saved: bytes) -> bool:
+    """True if a header page is the saved one, or a later transaction has written it."""
+    return page == saved or _TRANSACTION.unpack_from(page) > _TRANSACTION.unpack_from(saved)

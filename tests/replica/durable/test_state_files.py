@@ -383,6 +383,26 @@ def test_a_crash_between_two_parts_leaves_the_previous_state(tmp_path: Path) -> 
     again.close()
 
 
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_the_transactions_of_an_unfinished_write_leave_the_previous_state(
+    tmp_path: Path, is_undone: bool
+) -> None:
+    """They change both header pages, and free pages that the previous state still needs."""
+    directory = StateDirectory.open(tmp_path / "state")
+    records, before = directory.records, written(directory, 0, 8000)
+    expected = dict(records.scan(b""))
+    records.update(dict.fromkeys(expected, b"new"))
+    records.seal(10)
+    assert [records.write(10) for _ in range(6)] == [None] * 6
+    assert read(records.view()) == expected
+    if is_undone:
+        records._undo_write()
+        assert read(records.view()) == expected
+    again = StateDirectory.open(killed(directory))
+    assert (again.records.digest(), dict(again.records.scan(b""))) == (before, expected)
+    again.close()
+
+
 def test_a_full_commit_replaces_a_write_in_progress(tmp_path: Path) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     records = directory.records
