@@ -1,4 +1,4 @@
-"""Large work through etcd's API: lists, progress requests, deletes and lease revokes.
+"""Large work through etcd's API: lists, progress requests, deletes, lease revokes and compaction.
 
 The cost is the processor time of all server processes. Another client, in a process of its own,
 writes during the work and reports its slowest write.
@@ -272,14 +272,21 @@ def _revoke(store: Store, cost: Cost) -> None:
         store.call("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease), pb.LeaseRevokeResponse)
 
 
+def _compact(store: Store, cost: Cost) -> None:
+    """Compact all history. The cases before this one have left their deleted keys there."""
+    request = pb.CompactionRequest(revision=store.touch(), physical=True)
+    with _removing(store, cost, b"/deleted/"):
+        store.call("KV/Compact", request, pb.CompactionResponse)
+
+
 @dataclass(frozen=True)
 class Case:
-    """Some work, and the mark for it: `field` of its Cost is at most `ratio_max` times etcd's."""
+    """Some work, and its mark, if any: `field` of its Cost is at most `ratio_max` times etcd's."""
 
     part: str
     words: str
     run: Callable[[Store, Cost], None]
-    ratio_max: float
+    ratio_max: float | None
     field: str = "cpu_s"
 
 
@@ -317,4 +324,5 @@ CASES: Final = {
     "progress": Case("lists", "a watch's progress request", _progress, 10, "seconds"),
     "delete": Case("deletes", "delete 200,000 keys in one call", _delete, 4),
     "revoke": Case("deletes", "revoke a lease with 50,000 keys", _revoke, 4),
+    "compact": Case("deletes", "compact the history after these two", _compact, None),
 }

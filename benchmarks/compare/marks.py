@@ -20,6 +20,8 @@ def of_large_work(costs: Sequence[Cost]) -> Iterator[Mark]:
     slowest_s = 0.0
     for name in dict.fromkeys(cost.case for cost in ours):
         case = CASES[name]
+        if case.ratio_max is None:
+            continue
         mine = [cost for cost in ours if cost.case == name]
         theirs = [cost for cost in costs if (cost.system, cost.case) == (ETCD, name)]
         unit = "processor time" if case.field == "cpu_s" else "time"

@@ -103,13 +103,16 @@ def _expect(runs: Runs) -> Iterator[str]:
     )
     for part, words in (("lists", "Large lists"), ("deletes", "Large deletes")):
         if (run := runs.get(part)) is not None:
-            cases = [case for case in run["cases"] if case != "progress"]
+            cases = [case for case in run["cases"] if case not in ("progress", "compact")]
             costs = [_ratio(run, "cpu_s", GATEWAY, ETCD, case=case) for case in cases]
-            wait_s = max(_values(run, "slowest_write_s", system=GATEWAY))
+            waits_s = (_values(run, "slowest_write_s", system=GATEWAY, case=one) for one in cases)
             yield (
                 f"- **{words}** need {_span(costs)} times etcd's processor time. "
-                f"Meanwhile, other writes take up to {wait_s:.2f} s."
+                f"In the worst round, another write took {max(map(max, waits_s)):.2f} s."
             )
+            if "compact" in run["cases"]:
+                cost = _ratio(run, "cpu_s", GATEWAY, ETCD, case="compact")
+                yield f"- **Compacting** these keys needs {cost:.1f} times etcd's processor time."
 
 
 def _puts(runs: Runs) -> Iterator[str]:
@@ -133,7 +136,7 @@ def _large(runs: Runs) -> Iterator[str]:
     if not measured:
         return
     sources = "; ".join(dict.fromkeys(map(_source, measured)))
-    yield f"Each cell shows DWCP / etcd, in seconds ({sources})."
+    yield f"Each cell shows the medians of DWCP / etcd, in seconds ({sources})."
     yield ""
     yield from _head(
         "work",
