@@ -49,8 +49,8 @@ ACCESS_TOO_LARGE: Final = Failure(
 ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
 ANSWER_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED,
-    "the answer is larger than the limit: use limit, keys_only or a narrower range, or split the "
-    "transaction",
+    "the answer is larger than the limit: use limit, keys_only or a narrower range, leave out "
+    "prev_kv, or split the transaction",
 )
 
 
