@@ -158,6 +158,7 @@ LEFT_BEHIND: Final = Setting(
     faults=(Crash(3, 300, 900), Crash(2, 1900, 30)),
     network=Link(),
 )
+BULK: Final = Setting(n=4, operations=40, interval=2, liars={}, bulk=True)
 CUT_OFF: Final = replace(
     LEFT_BEHIND, liars={}, faults=(Crash(3, 300, 900), *(Crash(m, 2300, 30) for m in range(4)))
 )
@@ -222,6 +223,7 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("state-without-sessions", state_bugs.state_without_sessions, CUT_OFF, 60),
     ("transfer-keeps-deleted-records", state_bugs.transfer_keeps_deleted_records, CUT_OFF, 60),
     ("executes-without-state", state_bugs.executes_without_state, CUT_OFF, 60),
+    ("pending-deletes-forgotten", state_bugs.pending_deletes_forgotten, BULK, 60),
     ("log-cut-above-execution", state_bugs.log_cut_above_execution, CUT_OFF, 200),
     ("log-cut-without-snapshot", state_bugs.log_cut_without_snapshot, CUT_OFF, 60),
     ("view-change-cut-with-the-log", state_bugs.votes_cut_with_the_log, RESTARTED_AND_CUT, 600),

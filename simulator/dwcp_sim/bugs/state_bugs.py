@@ -14,6 +14,7 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.consensus.rules import collection
 from dwcp_replica.consensus.transfer import state_transfer
+from dwcp_replica.store.kv.pending_deletes import KeyRecords
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
 from dwcp_sim.bugs.bug_hunt import Patches
@@ -138,3 +139,14 @@ def executes_without_state(patches: Patches) -> None:
 def transfer_keeps_deleted_records(patches: Patches) -> None:
     """A state transfer does not remove records that the new state doesn't contain."""
     patches.set(state_transfer, "remove_deleted", lambda *_: None)
+
+
+def pending_deletes_forgotten(patches: Patches) -> None:
+    """After a restart or a transfer, the keys of a large delete are visible again."""
+    original = KeyRecords.__init__
+
+    def init(self: KeyRecords, *arguments: Any) -> None:
+        original(self, *arguments)
+        self._pending.clear()
+
+    patches.set(KeyRecords, "__init__", init)
