@@ -33,7 +33,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 """A DNS label, like names in Kubernetes."""
 
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 5
+STATE_FORMAT: Final = 6
 """The only format of the state and of the log's operations that this version supports."""
 OLDER_FORMAT: Final = (
     "an older version of DWCP created this cluster, and this version cannot read its data: run "

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "f9ff5fb2328fbde070485e29bd57c72440cf2be6886142368c4704d7e6def61f"
+GOLDEN = "25afae2e54282dc1dd4a849f26e790b74bb762c68745b36d6ea79744fdeab5b2"
 """The digest of the state after `scenario`."""
 
 
