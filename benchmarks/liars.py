@@ -119,8 +119,8 @@ def main() -> int:
     parser.add_argument("--write", action="store_true", help=f"update {PAGE.name}")
     options = parser.parse_args()
     rows = [
-        "| protocol | member | writes | share | longest wait | first leader | marks |",
-        "|---|---|---:|---:|---:|---|---|",
+        "| protocol | member | writes | share | longest wait | first leader |",
+        "|---|---|---:|---:|---:|---|",
     ]
     print(*rows, sep="\n")
     all_met = True
@@ -133,9 +133,9 @@ def main() -> int:
             all_met &= is_met
             rows.append(
                 f"| {protocol} | {strategy} | {cell.writes:,} | {share:.0%} | "
-                f"{cell.longest_s:.2f} s | {cell.end} | {'met' if is_met else '**missed**'} |"
+                f"{cell.longest_s:.2f} s | {cell.end} |"
             )
-            print(rows[-1], flush=True)
+            print(rows[-1], "" if is_met else "missed", flush=True)
     if options.write:
         git = ["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]
         commit = subprocess.run(git, check=True, capture_output=True, text=True).stdout.strip()

@@ -43,7 +43,6 @@ SETTLE_S = 1.0
 SERVICE_S_MAX = 30.0
 READY_S_MAX = 120.0
 """A member that is killed repeatedly is restarted after a growing delay."""
-TARGETS_MS = {"switch": 300, "kill": 1000}
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 
 
@@ -65,7 +64,7 @@ class Part:
         rate = self.operations / self.seconds
         return (
             f"| {self.what} | {len(ordered)} | {p50:.0f} | {p99:.0f} | {ordered[-1]:.0f} | "
-            f"{TARGETS_MS[self.what]} | {self.operations:,} ({rate:,.0f}/s) | {self.lost} | "
+            f"{self.operations:,} ({rate:,.0f}/s) | {self.lost} | "
             f"{self.repeated} | {self.errors} |"
         )
 
@@ -160,10 +159,10 @@ def page(parts: list[Part], commit: str) -> str:
         f"{os.cpu_count()} cores, at commit {commit}. Pauses in ms."
     )
     head = (
-        "| event | count | p50 | p99 | longest | target for p99 | operations answered | lost | "
+        "| event | count | p50 | p99 | longest | operations answered | lost | "
         "executed twice | errors |"
     )
-    return "\n".join([about, "", head, "|" + "---|" * 10, *(part.line() for part in parts)])
+    return "\n".join([about, "", head, "|" + "---|" * 9, *(part.line() for part in parts)])
 
 
 def main() -> None:
