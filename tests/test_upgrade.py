@@ -24,8 +24,8 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "ae85286198bff30cdfc3a03974533fc30bcf3c92"
-OLDER_FORMAT = "77e0f158c0ae9da3fb3043cb331ab9b7a2e4ae3f"
+PREVIOUS = "46d767a6f157168488229d0d00bd9a4a88bad001"
+OLDER_FORMAT = "a1e498d5f45b1064f35fdc091e7e2e1c206ab50d"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
 import asyncio, json, sys, time
