@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, Self
 
 from dwcp.identity import Ed25519Verifier
@@ -108,9 +107,7 @@ class Replay:
         starts_cluster: bool = False,
     ) -> None:
         machine = load_machine(os.environ.get("DWCP_MACHINE"))
-        # The state is not encrypted. Its file has no name, so not even a crash leaves it behind.
-        with TemporaryDirectory() as scratch:
-            records = LmdbRecords(Path(scratch))
+        records = LmdbRecords.temporary()  # because the state is not encrypted
         weakref.finalize(self, records.close)
         jump = first_revision if starts_cluster else lambda revision: revision + 1
         self.importer = Importer(records, Ed25519Verifier(), machine, jump)

@@ -5,6 +5,7 @@ state_files.py explains why.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import threading
@@ -14,7 +15,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, NoReturn, Protocol
+from tempfile import TemporaryDirectory
+from typing import Final, NoReturn, Protocol, Self
 
 import lmdb
 import msgspec
@@ -145,6 +147,7 @@ class LmdbRecords:
         self.unsaved_bytes = 0
         """The size of the changes in memory when the last commit failed."""
         self._directory = directory
+        self._is_temporary = False
         self._open(map_bytes)
         self._views: list[_View] = []
         self._copying = threading.Lock()
@@ -168,6 +171,17 @@ class LmdbRecords:
         """While the file has a part of a write: its header pages and its size before that."""
         if held is not None:
             self._target = msgspec.msgpack.decode(held, type=tuple[int, bytes])
+
+    @classmethod
+    def temporary(cls) -> Self:
+        """Create an empty state whose file has no name, so that not even a crash leaves it behind.
+
+        Such a file cannot be opened again. A commit that fails raises OSError, and is not undone.
+        """
+        with TemporaryDirectory() as scratch:
+            records = cls(Path(scratch))
+        records._is_temporary = True
+        return records
 
     def _open(self, map_bytes: int) -> None:
         self._env = lmdb.open(
@@ -400,7 +414,9 @@ class LmdbRecords:
             self.nodes_db: due.nodes,
             self._meta_db: {_TARGET: target},
         }
-        if self._before is None:
+        if self._is_temporary:
+            self._before = b"", self.used_bytes
+        elif self._before is None:
             with _file_errors(), (self._directory / DATA).open("rb") as file:
                 self._before = file.read(2 * self.page_bytes), file.seek(0, os.SEEK_END)
         return LmdbWriter(self._env, upto, changes)
@@ -425,6 +441,8 @@ class LmdbRecords:
         """
         if self._before is None:
             return
+        if self._is_temporary:
+            raise OSError(errno.ENOSPC, "no room for the state in the temporary directory")
         (header, size_bytes), self._before = self._before, None
         with self._copying, _file_errors():
             self.close()

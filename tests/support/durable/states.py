@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store.records import View
 
@@ -56,6 +57,11 @@ def check_full_disk() -> None:
     view = directory.records.view()
     assert b"big0" not in read(view)
     view.close()
+    temporary = LmdbRecords.temporary()
+    temporary.update({b"big%d" % number: bytes(1000) for number in range(2000)})
+    with pytest.raises(OSError, match="no room for the state in the temporary directory"):
+        temporary.commit()
+    temporary.close()
     resource.setrlimit(resource.RLIMIT_FSIZE, (hard, hard))
     assert directory.records.commit()
     again = StateDirectory.open(killed(directory))
