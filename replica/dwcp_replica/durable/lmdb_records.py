@@ -129,6 +129,11 @@ class _Layer:
     nodes: dict[bytes, bytes | None]
     table: RangeTable
 
+    def add(self, later: _Layer) -> None:
+        self.records.update(later.records)
+        self.nodes.update(later.nodes)
+        self.table = later.table
+
 
 class LmdbRecords:
     """The state of one member (store.records.StateRecords).
@@ -367,6 +372,7 @@ class LmdbRecords:
 
     def write(self, upto: int) -> int | None:
         """See store.records.StateRecords. Raises DiskFailure."""
+        self._merge_layers(upto)
         if self._writing is None and self.guard is not None and not self.guard.allows_commit:
             return None
         return self._write(upto, WRITTEN_AT_ONCE)
@@ -425,10 +431,16 @@ class LmdbRecords:
         """All uncommitted changes up to a checkpoint."""
         due = _Layer(upto, {}, {}, self._table)
         for layer in self._layers[: self._count(upto)]:
-            due.records.update(layer.records)
-            due.nodes.update(layer.nodes)
-            due.table = layer.table
+            due.add(layer)
         return due
+
+    def _merge_layers(self, upto: int) -> None:
+        """Keep only the newest values of stable checkpoints that wait to be written."""
+        start = 0 if self._writing is None else self._count(self._writing.upto)
+        for _ in range(start + 1, self._count(upto)):
+            later = self._layers.pop(start + 1)
+            self._layers[start].add(later)
+            self._layers[start].index = later.index
 
     def _count(self, upto: int) -> int:
         """The number of layers up to a checkpoint. A failed commit may have left an extra one."""

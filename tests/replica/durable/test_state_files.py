@@ -7,6 +7,7 @@ import os
 import secrets
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -430,6 +431,25 @@ def test_committed_changes_are_dropped_from_memory(tmp_path: Path) -> None:
     records.commit()
     assert records.held_bytes == 0
     directory.close()
+
+
+def test_checkpoints_that_wait_for_a_write_keep_only_their_newest_values(tmp_path: Path) -> None:
+    directory = StateDirectory.open(tmp_path / "state")
+    records, digests = directory.records, {}
+    records.update({b"k%05d" % number: b"old" for number in range(20_000)})
+    tracemalloc.start()
+    for index in range(10, 120, 10):
+        records.set(b"large", bytes([index]) * 2**20)
+        digests[index] = records.seal(index)
+        assert records.write(max(10, index - 10)) is None
+    held_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert held_bytes < 9 * 2**20, "the eleven values alone would need more"
+    indexes = [index for _ in range(50) if (index := records.write(100)) is not None]
+    assert indexes[:2] == [10, 100]
+    again = StateDirectory.open(killed(directory))
+    assert (again.records.digest(), again.records.get(b"large")) == (digests[100], b"d" * 2**20)
+    again.close()
 
 
 def test_a_put_does_not_digest_the_changes_of_a_large_delete(tmp_path: Path) -> None:
