@@ -61,6 +61,7 @@ _CACHED_BLOCKS_MAX: Final = 64
 _STREAM_BYTES: Final = 1024
 """About the memory of a stream, without its headers and data."""
 _RESETS_MAX: Final = 1024
+_REASON_LENGTH_MAX: Final = 128
 _CANCELLATIONS_MAX: Final = 64
 _MALFORMED: Final = b""
 """No field has this name. It marks headers that are not a well-formed request."""
@@ -535,7 +536,8 @@ class Connection(asyncio.Protocol):
         try:
             fields: list[tuple[bytes, bytes]] = list(self._decoder.decode(block, raw=True))
         except hpack.HPACKError as error:
-            raise Http2Error(COMPRESSION_ERROR, str(error)) from None
+            # The message can quote the whole block, and must fit into a frame.
+            raise Http2Error(COMPRESSION_ERROR, str(error)[:_REASON_LENGTH_MAX]) from None
         headers = dict(fields)
         if not is_request(fields, headers):
             headers[_MALFORMED] = b""

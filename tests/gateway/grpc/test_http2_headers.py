@@ -41,9 +41,11 @@ async def test_a_block_changes_its_meaning_with_the_table(gateway: Running) -> N
             assert await call(4 * number + 3, newest_two) == code
 
 
-@pytest.mark.parametrize("block", [b"\xfe", b"\x82" * 16_000, b"\x82\x20"], ids=len)
+@pytest.mark.parametrize(
+    "block", [b"\xfe", b"\x82" * 16_000, b"\x82\x20", b"\x7f" + b"\xff" * 9000], ids=len
+)
 async def test_an_invalid_block_closes_the_connection(gateway: Running, block: bytes) -> None:
-    """An unknown index, too many fields, and a change of the table's size after a field."""
+    """An unknown index, too many fields, a late change of the table's size, an endless number."""
     async with raw_client(gateway) as client:
         client.send(frame(http2.HEADERS, http2.END_HEADERS, 1, block))
         assert await client.end() == http2.COMPRESSION_ERROR

@@ -61,6 +61,7 @@ class RawClient:
         while True:
             kind, _, _, payload = await self.frame()
             if kind == http2.GOAWAY:
+                assert len(payload) <= http2.FRAME_BYTES_MAX
                 assert await self.reader.read() == b"", "nothing comes after it"
                 return int.from_bytes(payload[4:8], "big")
 
