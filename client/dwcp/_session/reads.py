@@ -72,6 +72,7 @@ from dwcp.wire.query import (
     QueryReply,
     may_be_old,
     query_signing_bytes,
+    results_hash,
 )
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, digest
@@ -123,6 +124,13 @@ class _PendingQuery(Struct):
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     accepted: tuple[QueryReply, ...] = ()
+    hashed: tuple[bytes, bytes] | None = None
+
+    def hash_of(self, results: bytes) -> bytes:
+        """The `results_hash` of a reply. Most replies are equal, and comparing is much faster."""
+        if self.hashed is None or self.hashed[0] != results:
+            self.hashed = results, results_hash(results)
+        return self.hashed[1]
 
     def best(self) -> tuple[QueryReply, ...]:
         """The largest set of equal replies."""
@@ -140,7 +148,7 @@ class _PendingQuery(Struct):
         replies = [own[0] for own in self.votes.values()]
         revision = max((reply.revision for reply in replies), default=0)
         newest = tuple(reply for reply in replies if reply.revision == revision)
-        return newest if len(set(map(_content, newest))) == 1 else ()
+        return newest if all(reply.results == newest[0].results for reply in newest) else ()
 
 
 class Reads:
@@ -270,7 +278,8 @@ class Reads:
             return Finding(refused="not-a-member")
         if isinstance(message, QueryReply) and self._is_known(asked, member, message):
             return NOTHING
-        if (reason := self._checker.refuse(member, message, asked.query.sig)) is not None:
+        hashed = asked.hash_of(message.results) if isinstance(message, QueryReply) else b""
+        if (reason := self._checker.refuse(member, message, asked.query.sig, hashed)) is not None:
             return Finding(refused=reason)
         asked.waits_for.discard(member)
         finding = NOTHING

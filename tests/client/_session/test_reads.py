@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import cProfile
+
 import msgspec
 import pytest
 from hypothesis import given, settings
@@ -23,7 +25,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     SessionOpened,
 )
-from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes
+from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes, results_hash
 from dwcp.wire.records import scope_of
 from support.client.asking import Asking
 from support.client.members import results
@@ -50,6 +52,23 @@ def test_a_fast_read_takes_a_quorum_of_equal_replies(n: int) -> None:
     assert (outcome.revision, outcome.ordered) == (3, False)
     assert outcome.index == 5 + f, "as far as an honest one is, at least"
     assert asking.core.idle
+
+
+def test_equal_results_are_hashed_once_and_every_signature_is_checked() -> None:
+    asking = Asking(fast=False)
+    ticket, query = asking.ask(READ)
+    replies = [asking.members.query_reply(member, query, NEW) for member in range(4)]
+    with cProfile.Profile() as profile:
+        for member in range(3):
+            asking.core.received(member, replies[member], asking.now_ms)
+    assert [e.callcount for e in profile.getstats() if e.code is results_hash.__code__] == [1]
+    for forged in ({"results": OLD}, {"sig": replies[0].sig}):
+        asking.core.received(3, msgspec.structs.replace(replies[3], **forged), asking.now_ms)
+    asking.poll()
+    assert (ticket in asking.outcomes, asking.lies) == (False, [])
+    asking.core.received(3, replies[3], asking.now_ms)
+    asking.poll()
+    assert isinstance(asking.outcomes[ticket], Answered)
 
 
 def test_a_serializable_read_needs_f_plus_one_replies_with_or_without_fast_reads() -> None:
