@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import tracemalloc
 from pathlib import Path
 from typing import Any
@@ -224,6 +225,28 @@ def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any)
         assert isinstance(result, RangeResponse)
         assert (len(result.kvs), result.count) == (500, 6900)
         assert result.kvs[0].key == (b"8999" if order == "DESCEND" else b"0000")
+
+
+@pytest.mark.parametrize("keys", [1500, 3000])
+def test_a_long_list_is_counted_from_the_index_for_the_same_charge(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: int
+) -> None:
+    records = LmdbRecords(tmp_path)
+    store, request = KeyStore(records), RangeRequest(*EVERYTHING, limit=200)
+    store.put_run([PutRequest(b"%04d" % number) for number in range(keys)], 0, b"")
+
+    def read() -> tuple[object, int]:
+        before = store.meter.used
+        return store.execute(request, ANSWER_BYTES), store.meter.used - before
+
+    read()  # builds the index
+    with cProfile.Profile() as profile:
+        from_index = read()
+    passed = sum(e.callcount for e in profile.getstats() if e.code is records._merged.__code__)
+    assert request.limit < passed < 2 * request.limit
+    monkeypatch.setattr(ranges, "LONG_LIST_KEYS", keys)
+    assert read() == from_index
+    records.close()
 
 
 def test_the_cost_does_not_depend_on_what_a_member_holds_in_memory(tmp_path: Path) -> None:

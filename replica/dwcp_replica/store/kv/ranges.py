@@ -25,6 +25,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.event_log import Position
+from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
@@ -47,6 +48,8 @@ from dwcp_replica.store.records import Reading
 
 COUNTED_MAX: Final = 2000
 """Up to this many short keys are counted one by one."""
+LONG_LIST_KEYS: Final = 100
+"""A read that stops after more keys than this is probably a page of a large range."""
 COUNTED_PER_UNIT: Final = 4
 """Counting keys without their values is this much cheaper than reading them."""
 
@@ -178,6 +181,7 @@ def _gather(
 class _KeySpace(Protocol):
     """What `Ranges` needs of `Mvcc`, which describes these methods."""
 
+    head: KeyHead
     meter: Meter
 
     @property
@@ -304,11 +308,18 @@ class Ranges:
         records = self._keys.scan(low, high, reverse=_is_reversed(request))
         candidates = (key_value(key[1:], _decode_live(data).now) for key, data in records)
         kept, count, is_all = _gather(candidates, request)
-        return kept, count if is_all else self._count(low, high)
+        if not is_all:
+            count = self._count(low, high, is_large=count > LONG_LIST_KEYS)
+        return kept, count
 
-    def _count(self, low: bytes, high: bytes) -> int:
-        """Count the keys between two record keys."""
+    def _count(self, low: bytes, high: bytes, *, is_large: bool = False) -> int:
+        """Count the keys between two record keys. `is_large` is a guess that only saves time."""
         self._keys.seek()
+        # If all keys are short, the loop's charge follows from their number.
+        if is_large and len(LIVE) + self._keys.head.longest_key_bytes < SCANNED_KEY_BYTES_PER_UNIT:
+            count = self._count_in_index(low, high)
+            self._keys.meter.charge(min(count, COUNTED_MAX + 1) // COUNTED_PER_UNIT)
+            return count
         count = work = 0
         for key in self._records.keys(low, high):
             count += 1
