@@ -231,6 +231,9 @@ class KeyRecords:
                     break
             else:
                 return
+            if passed > PASSED_MAX + 1:  # keys have cut the gap, and are gone again
+                between = (key, high) if order.get("reverse") else (low, key + b"\0")
+                self._gaps.mark(*between, is_gap=True)
             gap = self._gap_around(key)
             low, high = (low, gap[0]) if order.get("reverse") else (gap[1], high)
 

@@ -271,21 +271,29 @@ def test_a_full_store_takes_the_next_put_after_a_large_delete(
     assert log.quota.size_bytes <= MIB
 
 
+def note_reads(log: SmallStore, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Returns a list that collects what scans read from now on, including hidden records."""
+    records, passed = log.store.key_store.keys.records._records, list[Any]()
+
+    def noted(items: Any) -> Any:
+        return lambda *given, **named: (passed.append(one) or one for one in items(*given, **named))
+
+    monkeypatch.setattr(records, "scan", noted(records.scan))
+    monkeypatch.setattr(records, "keys", noted(records.keys))
+    return passed
+
+
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their number is not metered. Writes and undone deletes must not make scans start again."""
-    log, passed = filled(2000, lease=1), []
+    log = filled(2000, lease=1)
     log.run(LeaseRevokeRequest(1))
-    store, records = log.store.key_store, log.store.key_store.keys.records._records
+    store = log.store.key_store
     monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
     read = RangeRequest(*ALL, sort_order=order)
     assert run(store, read).count == 0
 
-    def counted(items: Any) -> Any:
-        return lambda *given, **named: (passed.append(1) or one for one in items(*given, **named))
-
-    monkeypatch.setattr(records, "scan", counted(records.scan))
-    monkeypatch.setattr(records, "keys", counted(records.keys))
+    passed = note_reads(log, monkeypatch)
     for count, key in enumerate((b"00500", b"01000", b"01500"), 1):
         run(store, PutRequest(key))
         store.mark()
@@ -293,3 +301,17 @@ def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.Mo
         store.undo()
         assert run(store, replace(read, limit=9)).count == count
     assert len(passed) < 500
+
+
+@pytest.mark.parametrize("order", ["NONE", "DESCEND"])
+def test_keys_that_came_and_went_do_not_slow_down_scans(
+    order: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, read = filled(1000), RangeRequest(*ALL, sort_order=order)
+    log.run(DeleteRangeRequest(*ALL))
+    log.run(*(PutRequest(b"%05d+" % number) for number in range(500, 700)))
+    log.run(DeleteRangeRequest(*ALL), read)
+    log.settle()
+    passed = note_reads(log, monkeypatch)
+    assert log.run(read)[0].count == 0
+    assert len(passed) < 20
