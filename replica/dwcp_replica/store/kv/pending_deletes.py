@@ -23,7 +23,7 @@ digest after each entry, and a restart, a state transfer or a restore continues 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import chain, islice, takewhile
 from typing import Any, Final, TypeVar
@@ -67,8 +67,10 @@ KEY_BYTE_WEIGHT: Final = 8
 """Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
 PASSED_MAX: Final = 8
 """A scan passes this many hidden records in a row. Then it jumps to the end of their gap."""
-EDGES_MIN: Final = 4096
-"""So many edges of gaps are kept, however few keys are pending."""
+GAPS_BYTES_MIN: Final = 256 * 1024
+"""Gaps of this size are kept, however few keys are pending."""
+KEY_OVERHEAD_BYTES: Final = 48
+"""The size of a pending key or of a gap's edge, besides its length."""
 
 _KEY_STARTS: Final = {LIVE: 1, DEAD: 1, ATTACHED: 9}
 """Where the key starts in the record keys that belong to it."""
@@ -106,16 +108,14 @@ class _Gaps:
     def __init__(self) -> None:
         self._edges: list[bytes] = []
         """The start and the end of each gap, ascending."""
-
-    def __len__(self) -> int:
-        return len(self._edges)
+        self.size_bytes = 0
 
     def mark(self, low: bytes, high: bytes, *, is_gap: bool) -> None:
         """Make [low, high) part of a gap, or of none."""
         start, end = bisect_left(self._edges, low), bisect_right(self._edges, high)
-        self._edges[start:end] = [
-            edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap
-        ]
+        edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
+        self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
+        self._edges[start:end] = edges
 
     def contains(self, key: bytes) -> bool:
         """True if this record key is in a gap."""
@@ -146,6 +146,7 @@ class KeyRecords:
         """The size of the records of the pending keys that were weighed."""
         self._pending: dict[bytes, bytes] = {}
         """For each pending key, the record key of its list."""
+        self._pending_bytes = 0
         self._order: Any = None
         """The pending keys in order, once a read of an old revision has needed them."""
         self._gaps = _Gaps()
@@ -325,13 +326,13 @@ class KeyRecords:
             self._limit_gaps()
 
     def _limit_gaps(self) -> None:
-        if len(self._gaps) > self._edges_max:
+        if self._gaps.size_bytes > self._gaps_bytes_max:
             self._gaps = _Gaps()
 
     @property
-    def _edges_max(self) -> int:
-        """To find the gaps again costs less than the writes that have made this many edges."""
-        return max(EDGES_MIN, len(self._pending) // 2)
+    def _gaps_bytes_max(self) -> int:
+        """To find the gaps again costs less than the writes that have made edges of this size."""
+        return max(GAPS_BYTES_MIN, self._pending_bytes // 2)
 
     def delete_later(self, keys: Sequence[bytes], position: Position) -> None:
         """Make existing keys pending. The first event gets `position`, and the others follow."""
@@ -346,6 +347,7 @@ class KeyRecords:
     def note_gap(self, low: bytes, high: bytes) -> None:
         """Note that all keys between these record keys were just deleted, and some are pending."""
         self._gaps.mark(low, high, is_gap=True)
+        self._limit_gaps()
 
     def advance(self, *, is_short: bool = False) -> None:
         """Do one slice of the work that deletes leave to later entries."""
@@ -453,13 +455,15 @@ class KeyRecords:
     def _join(self, name: bytes, keys: Iterable[bytes]) -> None:
         joined = dict.fromkeys(filter(None, keys), name)
         self._pending.update(joined)
+        self._pending_bytes += _size_bytes(joined)
         if self._order is not None:
             self._order.update(joined)
 
     def _leave(self, keys: Iterable[bytes]) -> None:
-        for key in keys:
-            if self._pending.pop(key, None) and self._order is not None:
-                self._order.remove(key)
+        left = [key for key in keys if self._pending.pop(key, None)]
+        self._pending_bytes -= _size_bytes(left)
+        for key in () if self._order is None else left:
+            self._order.remove(key)
         if not self._pending:
             self._gaps, self._order, self._pending = _Gaps(), None, {}  # a dict never shrinks
         self._limit_gaps()
@@ -483,13 +487,17 @@ class KeyRecords:
             self._join(name, keys)
         changed = [key for key in restored if key.startswith(LIVE)]
         changed += [LIVE + key for key in moved]
-        if len(changed) > self._edges_max // 4:
+        if _size_bytes(changed) > self._gaps_bytes_max // 4:
             self._gaps = _Gaps()
-        for key in changed if self._gaps else ():
+        for key in changed if self._gaps.size_bytes else ():
             if (data := self.get(key)) is not None:
                 self._cut(key)
                 self._cut(ATTACHED + signed(_decode_newest(data).now.lease) + key[1:])
         return changed
+
+
+def _size_bytes(keys: Collection[bytes]) -> int:
+    return KEY_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
 
 
 def _list_name(position: Position) -> bytes:

@@ -104,7 +104,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     monkeypatch.setattr(pending_deletes, "PASSED_MAX", seed % 3)
     monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 2)
     monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 20)
-    monkeypatch.setattr(pending_deletes, "EDGES_MIN", (80, 8)[seed // 2])
+    monkeypatch.setattr(pending_deletes, "GAPS_BYTES_MIN", (4000, 400)[seed // 2])
     monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
     monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
@@ -213,14 +213,11 @@ def test_the_number_of_pending_keys_is_limited(monkeypatch: pytest.MonkeyPatch) 
     assert (log.settle(), stored_keys(log.store)) == (3, 100)
 
 
-def test_new_keys_among_the_deleted_ones_leave_a_limited_number_of_gaps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(pending_deletes, "EDGES_MIN", 100)
+def test_new_keys_among_the_deleted_ones_leave_gaps_of_a_limited_size() -> None:
     log = filled(300)
     log.run(DeleteRangeRequest(*ALL))
-    log.run(*(PutRequest(b"new%d" % number) for number in range(200)))
-    assert len(log.store.key_store.keys.records._gaps) <= 100
+    log.run(*(PutRequest(b"new%d" % number + bytes(16_000)) for number in range(50)))
+    assert sum(map(len, log.store.key_store.keys.records._gaps._edges)) <= MIB // 4
 
 
 @pytest.mark.parametrize(("key", "value"), [(b"", bytes(30_000)), (bytes(400), bytes(26_800))])
@@ -314,4 +311,21 @@ def test_keys_that_came_and_went_do_not_slow_down_scans(
     log.settle()
     passed = note_reads(log, monkeypatch)
     assert log.run(read)[0].count == 0
+    assert len(passed) < 20
+
+
+def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log = filled(1500)
+    store = log.store.key_store
+    for number in range(100):
+        log.run(PutRequest(b"long%d" % number + bytes(16_000)))
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    log.run(DeleteRangeRequest(b"long", b"\0"))
+    store.mark()
+    run(store, DeleteRangeRequest(b"0", b"1"))
+    store.undo()
+    passed = note_reads(log, monkeypatch)
+    assert run(store, RangeRequest(b"long", b"\0")).count == 0
     assert len(passed) < 20
