@@ -69,6 +69,8 @@ PASSED_MAX: Final = 8
 """A scan passes this many hidden records in a row. Then it jumps to the end of their gap."""
 GAPS_BYTES_MIN: Final = 256 * 1024
 """Gaps of this size are kept, however few keys are pending."""
+LARGE_VALUE_BYTES: Final = 32 * 1024
+"""Scans read a hidden record of this size only once, because they don't pay for it."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The size of a pending key or of a gap's edge, besides its length."""
 
@@ -150,6 +152,8 @@ class KeyRecords:
         self._order: Any = None
         """The pending keys in order, once a read of an old revision has needed them."""
         self._gaps = _Gaps()
+        self._large: Any = SortedSet()
+        """The pending keys whose large values a scan has read. Like the gaps, this is a cache."""
         self.digest = records.digest
         for name, data in records.scan(PENDING, after(PENDING)):
             self._remember(name, one := _decode_list(data))
@@ -187,7 +191,7 @@ class KeyRecords:
         kind = low[:1]
         high = after(kind) if high is None else high
         if kind in (LIVE, ATTACHED):
-            return self._visible(self._records.scan, low, high, reverse=reverse)
+            return self._visible(self._scan_stored, low, high, reverse=reverse)
         stored = self._records.scan(low, high, reverse=reverse)
         if kind == DEAD and low < high:
             end = high[1:] if high.startswith(DEAD) else None
@@ -212,6 +216,30 @@ class KeyRecords:
     def _is_pending(self, record_key: bytes) -> bool:
         start = _KEY_STARTS.get(record_key[:1])
         return start is not None and record_key[start:] in self._pending
+
+    def _scan_stored(
+        self, low: bytes, high: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Scan the stored records. Large hidden ones may come without their values."""
+        while low < high:
+            large = self._first_large(low, high, reverse=reverse)
+            span = (low, high) if not large else (large + b"\0", high) if reverse else (low, large)
+            for record in self._records.scan(*span, reverse=reverse):
+                if len(record[1]) >= LARGE_VALUE_BYTES and self._is_pending(record[0]):
+                    self._large.add(record[0][1:])
+                yield record
+            if not large:
+                return
+            yield large, b""
+            low, high = (low, large) if reverse else (large + b"\0", high)
+
+    def _first_large(self, low: bytes, high: bytes, *, reverse: bool) -> bytes:
+        """The first record key of `_large` in [low, high), or empty bytes."""
+        if not (self._large and low.startswith(LIVE)):
+            return b""
+        end = high[1:] if high.startswith(LIVE) else None
+        keys = self._large.irange(low[1:], end, inclusive=(True, False), reverse=reverse)
+        return next((LIVE + key for key in keys), b"")
 
     def _visible(
         self, read: Callable[..., Iterator[_Item]], low: bytes, high: bytes, **order: bool
@@ -242,7 +270,7 @@ class KeyRecords:
         low, high, is_gap = self._gaps.around(hidden)
         if not is_gap:
             start, pending = _KEY_STARTS[hidden[:1]], self._pending
-            earlier = self._records.scan(low, hidden, reverse=True)
+            earlier = self._scan_stored(low, hidden, reverse=True)
             low = next((key + b"\0" for key, _ in earlier if key[start:] not in pending), low)
             later = self._records.keys(hidden, high)
             high = next((key for key in later if key[start:] not in pending), high)
@@ -462,6 +490,8 @@ class KeyRecords:
     def _leave(self, keys: Iterable[bytes]) -> None:
         left = [key for key in keys if self._pending.pop(key, None)]
         self._pending_bytes -= _size_bytes(left)
+        for key in left if self._large else ():
+            self._large.discard(key)
         for key in () if self._order is None else left:
             self._order.remove(key)
         if not self._pending:

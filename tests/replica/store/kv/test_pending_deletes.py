@@ -105,6 +105,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 2)
     monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 20)
     monkeypatch.setattr(pending_deletes, "GAPS_BYTES_MIN", (4000, 400)[seed // 2])
+    monkeypatch.setattr(pending_deletes, "LARGE_VALUE_BYTES", 1000)
     monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
     monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
@@ -329,3 +330,21 @@ def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
     passed = note_reads(log, monkeypatch)
     assert run(store, RangeRequest(b"long", b"\0")).count == 0
     assert len(passed) < 20
+
+
+@pytest.mark.parametrize("order", ["NONE", "DESCEND"])
+def test_scans_read_a_large_hidden_value_only_once_and_cost_the_same(
+    order: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    log, costs = SmallStore(), []
+    log.run(*(PutRequest(b"%02d" % number + bytes(200), bytes(40_000)) for number in range(20)))
+    log.run(DeleteRangeRequest(*ALL))
+    store, passed = log.store.key_store, note_reads(log, monkeypatch)
+    for _ in range(2):
+        passed.clear()
+        before = store.meter.used
+        assert run(store, RangeRequest(*ALL, sort_order=order)).count == 0
+        costs.append(store.meter.used - before)
+    assert not passed
+    assert costs[0] == costs[1]
