@@ -67,4 +67,5 @@ async def test_a_scan_takes_fewer_keys_per_page_if_they_are_large(client: Client
         await client.range(prefix="k/")
     scan = client.scan(prefix="k/")
     waiting = [len(scan._page) async for _ in scan]
-    assert waiting == [0] * 12
+    assert len(waiting) == 12
+    assert max(waiting) <= 2, "a page has at most 4 MiB: three of these values with their keys"
