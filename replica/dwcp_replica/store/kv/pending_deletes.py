@@ -54,6 +54,8 @@ from dwcp_replica.store.undo import UndoRecords
 
 PENDING_KEYS_MAX: Final = 1_000_000
 """Each needs memory: its name, and about 130 bytes."""
+PENDING_BYTES_MAX: Final = 128 * 1024**2
+"""The size of all their names."""
 LIST_KEYS_MAX: Final = 128
 LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
@@ -162,7 +164,15 @@ class KeyRecords:
     @property
     def has_work(self) -> bool:
         """True if `advance` would change something."""
-        return bool(self._unweighed) or len(self._pending) > PENDING_KEYS_MAX
+        return bool(self._unweighed) or self._excess_keys > 0
+
+    @property
+    def _excess_keys(self) -> int:
+        """About how many keys are pending beyond the limits."""
+        count = len(self._pending)
+        return count - min(
+            PENDING_KEYS_MAX, count * PENDING_BYTES_MAX // (self._pending_bytes or 1)
+        )
 
     @property
     def pending_count(self) -> int:
@@ -383,7 +393,7 @@ class KeyRecords:
         keys_max, bytes_max = max(1, SLICE_KEYS_MAX // parts), SLICE_BYTES_MAX // parts
         if self._unweighed:
             self._weigh(keys_max * WEIGHED_PER_FINISHED, bytes_max)
-        if (excess := len(self._pending) - PENDING_KEYS_MAX) > 0:
+        if (excess := self._excess_keys) > 0:
             self._finish(islice(self._listed(), min(excess, keys_max)), bytes_max)
 
     def _weigh(self, keys_max: int, bytes_max: int) -> None:

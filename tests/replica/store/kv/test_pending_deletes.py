@@ -206,9 +206,12 @@ def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> N
     assert len(list(log.store.key_store.keys.events((revision, 0), revision + 1))) == 1000
 
 
-def test_the_number_of_pending_keys_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("limit", "value"), [("KEYS", 100), ("BYTES", 100 * (48 + 5))])
+def test_the_number_of_pending_keys_is_limited(
+    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
-    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 100)
+    monkeypatch.setattr(pending_deletes, f"PENDING_{limit}_MAX", value)
     log = filled(1000)
     log.run(DeleteRangeRequest(*ALL))
     assert (log.settle(), stored_keys(log.store)) == (3, 100)
