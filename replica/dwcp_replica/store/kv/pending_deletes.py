@@ -352,9 +352,11 @@ class KeyRecords:
         if (start := _KEY_STARTS.get(record_key[:1])) is None:
             return
         if (key := record_key[start:]) in self._pending:
-            with self._meter.exempt():  # a write must fit its budget whether or not it comes first
-                _, size_bytes = self._finish([(self._position(key), key)])
-                self._meter.charge(WRITE_UNITS, written_bytes=size_bytes)
+            _, size_bytes = self._finish([(self._position(key), key)])
+            key_bytes = KEY_BYTE_WEIGHT * len(key)
+            with self._meter.exempt():  # the write's own price already limits this part
+                self._meter.charge(WRITE_UNITS, written_bytes=key_bytes)
+            self._meter.charge(0, written_bytes=size_bytes - key_bytes)  # as for an overwrite
         self._cut(record_key)
 
     def _cut(self, visible: bytes) -> None:

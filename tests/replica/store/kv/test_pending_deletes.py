@@ -23,7 +23,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store import KeyStore, Store, checkpoint_store, failures
+from dwcp_replica.store import KeyLimits, KeyStore, Store, checkpoint_store, failures
 from dwcp_replica.store.kv import mvcc, pending_deletes, ranges
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.records import MemoryRecords
@@ -215,6 +215,17 @@ def test_the_number_of_pending_keys_is_limited(
     log = filled(1000)
     log.run(DeleteRangeRequest(*ALL))
     assert (log.settle(), stored_keys(log.store)) == (3, 100)
+
+
+def test_rewriting_pending_keys_pays_for_their_old_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
+    store, _ = make(KeyLimits(operation_budget=6000))
+    for key in KEYS:
+        run(store, PutRequest(key, bytes(100_000)))
+    run(store, DeleteRangeRequest(*ALL))
+    puts = tuple(map(PutRequest, KEYS))
+    assert run(store, TxnRequest(success=puts)) is failures.OVER_BUDGET
+    assert run(store, TxnRequest(success=puts[:20])).succeeded
 
 
 def test_new_keys_among_the_deleted_ones_leave_gaps_of_a_limited_size() -> None:
