@@ -35,7 +35,7 @@ OLD_WRITES: Final = 2100
 PROGRESS_REQUESTS: Final = 100
 WRITE_PAUSE_S: Final = 0.1
 QUIET_S: Final = 0.5
-QUIET_WAIT_S_MAX: Final = 30
+QUIET_WAIT_S_MAX: Final = 180
 
 
 @dataclass
