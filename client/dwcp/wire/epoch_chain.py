@@ -102,7 +102,7 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    return (record.members, record.clients, record.admin)
+    return (record.members, record.clients, record.admin, record.extension)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:

@@ -33,7 +33,13 @@ from dwcp.wire.chain import (
     MemberId,
     VoteSig,
 )
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, SwitchRequest
+from dwcp.wire.members.switch import (
+    AdminSwitch,
+    ClientsOrder,
+    SettingsOrder,
+    SwitchRequest,
+    VersionOffer,
+)
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 
@@ -256,6 +262,7 @@ EpochMessage = (
     | Panics
     | SwitchProof
     | SwitchRequest
+    | VersionOffer
     | AdminSwitch
     | ClientsOrder
     | SettingsOrder

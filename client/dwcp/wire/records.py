@@ -33,8 +33,10 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 """A DNS label, like names in Kubernetes."""
 
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 6
-"""The only format of the state and of the log's operations that this version supports."""
+STATE_FORMAT: Final = 7
+"""Tells apart the clusters that were created before there was a cluster version."""
+CLUSTER_VERSION: Final = 1
+"""The highest cluster version that this code supports (docs/design/versions.md)."""
 OLDER_FORMAT: Final = (
     "an older version of DWCP created this cluster, and this version cannot read its data: run "
     "it with the older version, and copy its keys to a new cluster with `dwcp migrate`"
@@ -59,7 +61,7 @@ class Member(Struct, frozen=True, array_like=True):
 class ClientIdentity(Struct, frozen=True, array_like=True):
     """A client that may sign requests."""
 
-    name: Name
+    name: Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
     key: PublicKey
 
 
@@ -146,6 +148,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `configuration` is a digest of all changes of members, clients and the admin key since
       genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
+    - `version` is the cluster version. `extension` encodes what later versions have added. Never
+      add a field: older code would drop it, and compute another hash.
     """
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
@@ -168,6 +172,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     forced: Protocol | None = None
     configuration: Hash = ZERO_HASH
     admin_change: AdminChange | None = None
+    version: Count = CLUSTER_VERSION
+    extension: bytes = b""
 
     @property
     def admin_epoch(self) -> int:
@@ -250,6 +256,7 @@ class Identity(Struct, frozen=True):
 
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
     bytes. Its key is the one-time token that the replica got from its creator.
+    `cluster_version` is the highest one that it supports.
     """
 
     name: str
@@ -257,6 +264,7 @@ class Identity(Struct, frozen=True):
     certificate: Hash
     proof: Signature
     mac: Hash
+    cluster_version: Annotated[int, Meta(ge=1)] = CLUSTER_VERSION
 
     def claim(self) -> bytes:
         """The bytes that `proof` and `mac` cover."""
@@ -308,6 +316,16 @@ def _format_problem(genesis: EpochRecord) -> str | None:
     return (
         f"{OLDER_FORMAT}. Otherwise the genesis is damaged, because its start hash does not match "
         "its cluster id"
+    )
+
+
+def version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | None:
+    """Why this code cannot execute the log of this cluster version, or None if it can."""
+    if version <= supported:
+        return None
+    return (
+        f"the cluster version is {version}, and this version of DWCP supports at most {supported}: "
+        "use a newer version. An update cannot be rolled back after the cluster version was raised"
     )
 
 

@@ -201,6 +201,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
     - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
+    - `clock_ms`: its reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `started_at`: UTC, in the format of RFC 3339
     """
@@ -256,5 +257,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     evidence: tuple[EvidenceSummary, ...] = ()
     peers: tuple[PeerView, ...] = ()
     version: str = ""
+    cluster_version: Count | None = None
+    clock_ms: Count | None = None
     pid: int = 0
     started_at: str = ""

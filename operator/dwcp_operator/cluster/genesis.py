@@ -16,6 +16,7 @@ from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
+    CLUSTER_VERSION,
     OLDER_FORMAT,
     ClientIdentity,
     EpochRecord,
@@ -172,6 +173,7 @@ class Genesis:
             start_hash=start_hash(cluster_id),
             leader=0,
             previous=ZERO_HASH if self.origin is None else self.origin.hash(),
+            version=min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values())),
         )
 
     async def adopt(self, signed: SignedGenesis, chain: RecordChain) -> None:

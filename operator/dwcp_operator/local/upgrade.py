@@ -11,7 +11,7 @@ import psutil
 from dwcp_operator.local import control, manifest_edits
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import port_of
-from dwcp_operator.local.layout import Layout, Lock, read_process, read_supervisor
+from dwcp_operator.local.layout import Layout, Lock, open_layout, read_process, read_supervisor
 from dwcp_operator.local.processes import (
     SUPERVISOR_MODULE,
     find_outdated,
@@ -20,10 +20,17 @@ from dwcp_operator.local.processes import (
     terminate,
 )
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_replica.durable.datadir import check_version
+from dwcp_replica.durable.faults import ForeignDirectory
 
 
 def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStatus:
     """Move all processes of a running cluster to this version. Raises LocalError."""
+    try:
+        for member in open_layout(layout.root)[1].members:
+            check_version(layout.volume(member.name))
+    except ForeignDirectory as error:
+        raise RefusedChangeError(str(error)) from None
     supervisor = find_outdated(read_supervisor(layout))
     if supervisor is not None and SUPERVISOR_MODULE not in supervisor.cmdline():
         raise RefusedChangeError(

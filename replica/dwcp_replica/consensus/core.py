@@ -154,10 +154,18 @@ class Core:
         self.clock.run(now_ms - self.now_ms, self.log.stamp_at(self.certificates.final), wall_ms)
         self.now_ms = now_ms
 
-    def halt(self, reason: str) -> None:
+    @property
+    def stamp_ms(self) -> int:
+        """The agreed time that this replica would give its next entry."""
+        # The leader chooses the time, so that all members execute with the same one (Castro and
+        # Liskov 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time
+        # that goes back.
+        return max(self.log.stamp_ms, self.clock.ms)
+
+    def halt(self, reason: str, *, is_outdated: bool = False) -> None:
         """Stop for good, because going on could break a guarantee."""
         self.phase.halt(reason)
-        self.out.emit(Halted(reason))
+        self.out.emit(Halted(reason, is_outdated))
 
     # --- peers -----------------------------------------------------------------------------------
 

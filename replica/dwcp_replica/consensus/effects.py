@@ -297,6 +297,8 @@ class Halted:
     """This replica must stop: more than f members have lied, or its own data is wrong."""
 
     reason: str
+    is_outdated: bool = False
+    """True if nothing is broken, but the cluster needs newer code."""
 
 
 @dataclass(frozen=True, slots=True)

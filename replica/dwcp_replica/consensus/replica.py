@@ -28,7 +28,7 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.members.state import StableCheckpoint
 from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
-from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, Member, version_problem
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core, Setup
@@ -103,6 +103,7 @@ class Replica:
     - `draw(bound)`: returns random numbers below `bound`. Raft and mute replicas need it.
     - `is_settled(envelope)`: whether the state makes it useless to order a request
       (`Store.is_settled`). Without it, only recently executed requests are recognized.
+    - `supported`: the highest cluster version that it takes part in
     """
 
     def __init__(
@@ -120,9 +121,10 @@ class Replica:
         mute_for_good: bool = False,
         keys: Keys | None = None,
         is_settled: IsSettled | None = None,
+        supported: int = CLUSTER_VERSION,
     ) -> None:
         self._keys = keys or Keys(signer)
-        self._manager = EpochManager(genesis, verifier, MuteState(mute, mute_for_good))
+        self._manager = EpochManager(genesis, verifier, MuteState(mute, mute_for_good), supported)
         self._draw = draw
         first_signer, _ = self._keys.of(genesis)
         past, mute_state = self._manager.past, self._manager.mute_state
@@ -556,6 +558,9 @@ class Replica:
     def _begin_epoch(self, certified: CertifiedRecord) -> None:
         """Leave the current epoch and enter the one of this record."""
         core = self._core
+        if problem := version_problem(certified.record.version, self._manager.versions.supported):
+            core.halt(problem, is_outdated=True)
+            return
         succession.adopt_start(core, certified)
         if core.phase.halted is not None:
             return

@@ -33,9 +33,10 @@ from dwcp.wire.members.peer import (
     ViewChange,
 )
 from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp.wire.members.switch import VersionOffer
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
-from dwcp_replica.consensus.epochs import epoch_switch, idle, slot
+from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.rules import election_store, evidence
 from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
@@ -60,6 +61,7 @@ ENDINGS: Final[dict[type[Any], Handler]] = {
     Panic: epoch_switch.on_panic,
     Panics: epoch_switch.consider,
     SwitchProof: epoch_switch.consider,
+    VersionOffer: version.on_offer,
     Seal: epoch_switch.on_seal,
     SlotProposal: slot.on_proposal,
     SlotVote: slot.on_vote,

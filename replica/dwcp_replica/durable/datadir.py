@@ -12,6 +12,7 @@ a new name.
 - `member.json`: written last, so it shows that the first start was completed
 - `wal/`, `genesis.msgpack`
 - `log-opened`: shows that `wal/` must not be empty any more
+- `cluster-version-N`: keeps older code from reading files that it would take for damaged
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
 """
@@ -27,7 +28,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis
+from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis, version_problem
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
@@ -52,6 +53,7 @@ _INVITATION: Final = "invitation.msgpack"
 _REMOVED: Final = "removed.json"
 _WAL: Final = "wal"
 _LOG_OPENED: Final = "log-opened"
+_VERSION: Final = "cluster-version-"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
 _BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, "lost+found"})
 """The files that an incomplete first start may have left."""
@@ -96,6 +98,7 @@ class DataDirectory:
             )
         try:
             _check_ours(path)
+            check_version(path)
             lock_fd = _lock(path)
             try:
                 return cls(path, lock_fd, name, cluster)
@@ -168,9 +171,18 @@ class DataDirectory:
 
     def note_log_opened(self) -> None:
         """Remember that the log has files, so that their loss is noticed. Raises DiskFailure."""
+        self._mark(_LOG_OPENED)
+
+    def note_version(self, version: int) -> None:
+        """Remember the cluster version. Raises ForeignDirectory if it is too new, DiskFailure."""
+        if problem := version_problem(version):
+            raise ForeignDirectory(f"{self.path}: {problem}")
+        self._mark(f"{_VERSION}{version}")
+
+    def _mark(self, name: str) -> None:
         try:
-            if not (self.path / _LOG_OPENED).exists():
-                replace_file(self.path / _LOG_OPENED, b"")
+            if not (self.path / name).exists():
+                replace_file(self.path / name, b"")
         except OSError as error:
             raise DiskFailure(f"cannot write to {self.path}: {error}") from error
 
@@ -244,6 +256,14 @@ class DataDirectory:
             return (self.path / _REFUSALS).read_bytes().count(b"\n")
         except FileNotFoundError:
             return 0
+
+
+def check_version(path: Path) -> None:
+    """Raise ForeignDirectory if the member in this directory needs newer code."""
+    for marker in path.glob(f"{_VERSION}*"):
+        number = marker.name.removeprefix(_VERSION)
+        if number.isdecimal() and (problem := version_problem(int(number))):
+            raise ForeignDirectory(f"{path}: {problem}")
 
 
 def _check_ours(path: Path) -> None:

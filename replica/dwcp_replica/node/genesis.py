@@ -30,6 +30,7 @@ from dwcp.wire.records import (
     check_genesis,
     genesis_signing_bytes,
     is_complete,
+    version_problem,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp_replica.api.bootstrap import GENESIS_BYTES_MAX
@@ -79,7 +80,7 @@ class MemberGenesis:
                 "this member has another genesis already: "
                 "offer that one, or use a new member with an empty directory",
             )
-        if (fault := check_genesis(offer, self._verifier)) is not None:
+        if fault := check_genesis(offer, self._verifier) or version_problem(offer.record.version):
             raise GenesisRefusedError(400, "genesis-invalid", fault)
         if (fault := self._foreign_reason(offer.record)) is not None:
             raise GenesisRefusedError(409, "genesis-foreign", fault)
@@ -117,7 +118,7 @@ class MemberGenesis:
         if (record.cluster, record.namespace) != (self._config.cluster, self._config.namespace):
             return f"the invitation is to {record.namespace}/{record.cluster}"
         chain = RecordChain(record, self._verifier)
-        if (fault := chain.extend(invitation.records)) is not None:
+        if fault := chain.extend(invitation.records) or version_problem(chain.current.version):
             return fault
         # A valid chain is not enough: stolen keys of removed members can sign another one. The
         # admin's anchor rules that out (epochs.md, Changing members).

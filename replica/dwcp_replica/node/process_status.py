@@ -208,6 +208,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "pending_requests": status.pending,
         "commit_age_ms": running.health.commit_age_ms,
         "clock_skew_ms": running.engine.clock_skew_ms,
+        "clock_ms": running.engine.clock_ms,
+        "cluster_version": status.record.version,
         "mute": status.mute,
         "evidence": tuple(_summary(status.record, proof) for proof in status.evidence),
         "peers": _peers(running),

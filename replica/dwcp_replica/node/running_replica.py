@@ -396,6 +396,7 @@ class RunningReplica:
     def _entered(self, event: EpochEntered) -> None:
         """Switch all parts to the new epoch record."""
         self.record = event.certified.record
+        self._directory.note_version(self.record.version)
         self._intake.enter(self.record)
         self.me = event.me
         self.settled = False
@@ -530,6 +531,8 @@ class RunningReplica:
                 self._publish_epoch(event)
             case TransferStarted() | TransferDone() | SourceLied():
                 self._publish_transfer(event)
+            case Halted(reason, is_outdated=True):
+                raise HaltedError(reason)
             case Halted(reason):
                 metrics.halted.set(1)
                 raise HaltedError(

@@ -110,6 +110,7 @@ def recover(
         keys=keys,
         is_settled=store.is_settled,
     )
+    directory.note_version(core.record.version)
     checkpoints.stable(core.stable_index)
     for record in records:
         if isinstance(record, EntryRecord) and (

@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import SignedGenesis
+from dwcp.wire.records import CLUSTER_VERSION, SignedGenesis
 from dwcp_replica.durable import (
     DataDirectory,
     DirectoryLocked,
@@ -228,4 +228,15 @@ def test_a_damaged_genesis_file_is_refused(tmp_path: Path) -> None:
     make(tmp_path)
     (tmp_path / "genesis.msgpack").write_bytes(b"\xc1")
     with pytest.raises(ForeignDirectory, match=r"genesis\.msgpack is damaged"):
+        open_directory(tmp_path)
+
+
+def test_a_directory_of_a_newer_cluster_version_is_refused(tmp_path: Path) -> None:
+    directory = open_directory(tmp_path)
+    directory.note_version(CLUSTER_VERSION)
+    directory.close()
+    make(tmp_path)
+    (marker,) = tmp_path.glob("cluster-version-*")
+    marker.rename(tmp_path / "cluster-version-99")
+    with pytest.raises(ForeignDirectory, match="the cluster version is 99"):
         open_directory(tmp_path)

@@ -64,7 +64,7 @@ def from_scratch(store: Store) -> bytes:
 def test_the_digest_of_a_fixed_history_never_changes() -> None:
     """The digest of a fixed history is the same on every platform, version and hash seed.
 
-    If this value changes, old and new replicas no longer agree: raise STATE_FORMAT.
+    If this value changes, old and new replicas no longer agree: see docs/design/versions.md.
     """
     driver = Driver()
     scenario(driver)

@@ -50,6 +50,7 @@ from dwcp.wire.members.switch import AdminSwitch, Hold, SwitchRequest
 from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
+    CLUSTER_VERSION,
     Member,
     ModePolicy,
     Parameters,
@@ -130,6 +131,8 @@ class Conversation:
         """Given an executed index, whether compacted events still wait to be deleted."""
         self.transcript: list[str] = []
         self.damaged: dict[int, str] = {}
+        self.supported: dict[int, int] = {}
+        """The cluster version that a replica supports from its next start on."""
         self.sequence = 0
         self.rng = [Random(f"talk {i}") for i in range(n)]
         self.reads: list[list[ReadAnswer]] = [[] for _ in range(n)]
@@ -148,6 +151,7 @@ class Conversation:
             draw=self.rng[me].randrange,
             mute=self.damaged.get(me),
             keys=self.keys[me],
+            supported=self.supported.get(me, CLUSTER_VERSION),
         )
 
     # --- test actions ----------------------------------------------------------------------------

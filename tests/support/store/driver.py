@@ -40,6 +40,7 @@ def make_genesis() -> EpochRecord:
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
+        version=1,
     )
 
 

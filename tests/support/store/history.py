@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "25afae2e54282dc1dd4a849f26e790b74bb762c68745b36d6ea79744fdeab5b2"
+GOLDEN = "118859d49ba4832b0902cc7b271f8adfae072633111fe985b1fe4edd80fa1614"
 """The digest of the state after `scenario`."""
 
 

@@ -90,4 +90,36 @@ class SettingsOrder(ClientsOrder, frozen=True, array_like=True, tag="settings-or
     parameters: Parameters = Parameters()
 
 
-Switch = RequestedSwitch | AdminSwitch | ClientsOrder | SettingsOrder
+class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
+    """A member supports the cluster versions up to `version`. `expires_ms` is an agreed time."""
+
+    epoch: Count
+    version: Count
+    expires_ms: Count
+    member: Annotated[int, Meta(ge=0, lt=MEMBERS_MAX)]
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs."""
+        payload = msgspec.msgpack.encode((self.epoch, self.version, self.expires_ms))
+        return scope.signing_bytes("version-offer", payload)
+
+
+class TimedSwitch(Struct, frozen=True, array_like=True):
+    """A SWITCH whose signatures expire. It keeps the protocol.
+
+    `stamp_ms` repeats the agreed time of its entry. So the SWITCH stays valid however long the
+    epoch takes to end.
+    """
+
+    protocol: Protocol
+    stamp_ms: Count
+
+
+class VersionSwitch(TimedSwitch, frozen=True, array_like=True, tag="version-switch"):
+    """The offers of all members, in their order. The next epoch has the lowest of the versions."""
+
+    offers: Annotated[tuple[VersionOffer, ...], Meta(max_length=MEMBERS_MAX)]
+
+
+Switch = RequestedSwitch | AdminSwitch | ClientsOrder | SettingsOrder | VersionSwitch

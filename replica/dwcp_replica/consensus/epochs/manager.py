@@ -40,7 +40,7 @@ from dwcp_replica.consensus.effects import (
     Retired,
     TransferStarted,
 )
-from dwcp_replica.consensus.epochs import epoch_switch, succession
+from dwcp_replica.consensus.epochs import epoch_switch, succession, version
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
 from dwcp_replica.consensus.epochs.directory import OUTSIDERS, Directory
 from dwcp_replica.consensus.epochs.mute import MuteState
@@ -75,7 +75,10 @@ class EpochManager:
       stop when a quorum has said so (epochs.md, Changing members).
     """
 
-    def __init__(self, genesis: EpochRecord, verifier: Verifier, mute_state: MuteState) -> None:
+    def __init__(
+        self, genesis: EpochRecord, verifier: Verifier, mute_state: MuteState, supported: int
+    ) -> None:
+        self.versions = version.VersionOffers(supported)
         self.past = PastEpochs.of(genesis, verifier)
         self.directory = Directory(genesis)
         self.mute_state = mute_state
@@ -468,7 +471,12 @@ class EpochManager:
         Backups do this, too. They replace a leader that does not propose it (empty_entries.py).
         """
         switch = self._wanted(core) if not core.log.switches else None
-        core.ending.note_switch(switch, core.now_ms, leads=switch is not None and core.leads)
+        is_due = switch is not None
+        # A leader is not blamed for the version: a liar could hide its offer from the leader alone.
+        if switch is None and core.ending.offers and not core.log.switches:
+            switch = version.offered(core)
+        leads = switch is not None and core.leads
+        core.ending.note_switch(switch, core.now_ms, leads=leads, is_due=is_due)
         if switch is not None:
             newest = max(self.past.checkpoints, default=0)
             is_far = core.log.last - newest > 2 * core.checkpoints.window
@@ -537,6 +545,7 @@ class EpochManager:
         if core.phase.sealed:
             return
         self.protocol_choice.on_tick(core)
+        self.versions.on_tick(core)
         for order in core.ending.orders:
             core.out.broadcast(order)
         mine = core.ending.requests.get(core.me)

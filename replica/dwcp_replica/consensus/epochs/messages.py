@@ -44,7 +44,13 @@ from dwcp.wire.members.peer import (
     VoteRequest,
 )
 from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, SwitchRequest
+from dwcp.wire.members.switch import (
+    AdminSwitch,
+    ClientsOrder,
+    SettingsOrder,
+    SwitchRequest,
+    VersionOffer,
+)
 
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(
@@ -60,6 +66,7 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
             FetchValue,
             EpochReady,
             SwitchRequest,
+            VersionOffer,
             AdminSwitch,
             ClientsOrder,
             SettingsOrder,

@@ -14,7 +14,7 @@ import msgspec
 from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import Panics, Seal, seals_digest
 from dwcp.wire.members.peer import Equivocation, Fork, Header
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch
+from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch, VersionSwitch
 from dwcp.wire.records import AdminChange, EpochRecord, Member, Protocol
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
@@ -57,6 +57,7 @@ def next_record(
         )
     forced, change = forced_by(record, switch), admin_change_by(record, switch)
     barred = barred_among(record, proven, members)
+    offered = [o.version for o in switch.offers] if isinstance(switch, VersionSwitch) else []
     epoch, tip = record.epoch + 1, start.tip
     return successor(
         record,
@@ -75,6 +76,7 @@ def next_record(
         forced=forced,
         admin=record.admin if change is None else change.key,
         admin_change=change,
+        version=min(offered, default=record.version),
     )
 
 

@@ -18,7 +18,7 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
 )
 from dwcp.wire.members.peer import Entry, Header
-from dwcp.wire.members.switch import Switch
+from dwcp.wire.members.switch import Switch, TimedSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.limits import (
@@ -63,10 +63,7 @@ def batch_of(
     core: Core, envelopes: tuple[Envelope, ...] = (), switch: Switch | None = None
 ) -> Batch:
     """A batch with the time of this leader."""
-    # The leader chooses the time, so that all members execute with the same one (Castro and Liskov
-    # 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time that goes
-    # back.
-    return Batch(max(core.log.stamp_ms, core.clock.ms), envelopes, switch, core.clock.wall_ms)
+    return Batch(core.stamp_ms, envelopes, switch, core.clock.wall_ms)
 
 
 def _switch_batch(core: Core) -> Batch | None:
@@ -81,7 +78,13 @@ def _switch_batch(core: Core) -> Batch | None:
             return None
         if (core.log.last + 1) % interval == 0:
             return batch_of(core)
-    return batch_of(core, (), core.ending.switch_wanted)
+    batch = batch_of(core, (), core.ending.switch_wanted)
+    return None if is_backdated(batch) else batch  # this step will look for the SWITCH again
+
+
+def is_backdated(batch: Batch) -> bool:
+    """True if a SWITCH names another time than its entry, which could revive expired signatures."""
+    return isinstance(batch.switch, TimedSwitch) and batch.switch.stamp_ms != batch.stamp_ms
 
 
 def sign_entry(core: Core, batch: Batch) -> Entry:
@@ -158,7 +161,9 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
     # A committed SWITCH ends the epoch. If it were not checked before the vote, a lying leader
     # could choose the protocol or the members alone (epochs.md, Switching, step 1).
     if batch.switch is not None:
-        return "switch-mixed" if batch.envelopes else switch_fault(core.membership, batch.switch)
+        if batch.envelopes or is_backdated(batch):
+            return "switch-mixed" if batch.envelopes else "switch-stamp"
+        return switch_fault(core.membership, batch.switch)
     # Empty entries cost a lying leader nothing, and would fill the log (empty_entries.py).
     if not batch.envelopes:
         return "empty"

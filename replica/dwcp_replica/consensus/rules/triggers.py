@@ -19,6 +19,8 @@ from dwcp.wire.members.switch import (
     RequestedSwitch,
     SettingsOrder,
     Switch,
+    VersionOffer,
+    VersionSwitch,
 )
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import EpochRecord, Member, Trust, members_problem
@@ -48,7 +50,30 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
         return "switch-protocol"
     if isinstance(switch, AdminSwitch):
         return _order_fault(membership, switch)
-    return _requests_fault(membership, switch)
+    if isinstance(switch, RequestedSwitch):
+        return _requests_fault(membership, switch)
+    # Nobody has signed the protocol of the other kinds, so the leader must not choose it.
+    if switch.protocol != membership.record.protocol:
+        return "switch-protocol"
+    is_valid_switch = has_all_offers(membership.record, switch) and all(
+        is_valid_offer(membership, offer) for offer in switch.offers
+    )
+    return None if is_valid_switch else "switch-version"
+
+
+def has_all_offers(record: EpochRecord, switch: VersionSwitch) -> bool:
+    """True if there is an offer of each member, and none has expired."""
+    # A quorum is not enough. The other members would have to stop, and use up the f faults.
+    members = list(range(len(record.members)))
+    is_current = all(offer.expires_ms >= switch.stamp_ms for offer in switch.offers)
+    return is_current and [offer.member for offer in switch.offers] == members
+
+
+def is_valid_offer(membership: Membership, offer: VersionOffer) -> bool:
+    """True if a member has signed this offer of a higher version in the current epoch."""
+    signed = offer.signing_bytes(membership.scope)
+    is_higher = offer.version > membership.record.version
+    return is_higher and membership.signed(offer.member, signed, offer.sig)
 
 
 def _order_fault(membership: Membership, order: AdminSwitch) -> str | None:

@@ -14,7 +14,7 @@ from dwcp.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest
+from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest, VersionOffer
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.log.recover_rule import Statement
 
@@ -215,6 +215,7 @@ class EpochEnd:
     def __init__(self) -> None:
         self.panics: dict[int, Panic] = {}
         self.requests: dict[int, SwitchRequest] = {}
+        self.offers: dict[int, VersionOffer] = {}
         self.orders: list[AdminSwitch] = []
         self.switch_wanted: Switch | None = None
         """The SWITCH that this replica should propose now, as the leader."""
@@ -242,16 +243,20 @@ class EpochEnd:
         """Count a member's request for a protocol. It replaces the member's last one."""
         self.requests[request.member] = request
 
+    def add_offer(self, offer: VersionOffer) -> None:
+        """Count a member's offer of a cluster version. It replaces the member's last one."""
+        self.offers[offer.member] = offer
+
     def add_order(self, order: AdminSwitch) -> bool:
         """Keep an order of the admin. Returns False if it pushed out the oldest one."""
         fits = len(self.orders) < ORDERS_MAX
         self.orders = [*self.orders, order][-ORDERS_MAX:]
         return fits
 
-    def note_switch(self, switch: Switch | None, now_ms: int, *, leads: bool) -> None:
-        """Note the SWITCH that is possible now, or that there is none."""
+    def note_switch(self, switch: Switch | None, now_ms: int, *, leads: bool, is_due: bool) -> None:
+        """Note the SWITCH that is possible now, if any, and whether the leader must propose one."""
         self.switch_wanted = switch if leads else None
-        if switch is None:
+        if not is_due:
             self.switch_since_ms = None
         elif self.switch_since_ms is None:
             self.switch_since_ms = now_ms

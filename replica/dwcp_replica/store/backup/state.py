@@ -39,7 +39,14 @@ from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.envelope import Batch, batch_digest, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import EpochRecord, Origin, check_genesis, is_complete, scope_of
+from dwcp.wire.records import (
+    EpochRecord,
+    Origin,
+    check_genesis,
+    is_complete,
+    scope_of,
+    version_problem,
+)
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
@@ -264,6 +271,8 @@ class Importer:
             problem = chain.extend(head.records)
         if problem is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
+        if problem := version_problem(chain.current.version):
+            raise BackupFaultError(problem)
         self._head, self._chain = head, chain
         self._documents = DocumentImporter(chain, self._verifier)
         self._top = head.genesis.record.start_hash
@@ -306,6 +315,8 @@ class Importer:
             raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
         if (problem := self._chain.extend(records)) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
+        if problem := version_problem(self._chain.current.version):
+            raise BackupFaultError(problem)
         self.documents.follow_epochs()
 
     def _end_documents(self) -> None:

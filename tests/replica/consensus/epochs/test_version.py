@@ -1,0 +1,100 @@
+"""The cluster version rises when all members support a higher one, and at no other time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.envelope import Batch
+from dwcp.wire.members.switch import VersionOffer, VersionSwitch
+from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
+from dwcp_replica.consensus.epochs import version
+from dwcp_replica.consensus.rules.proposals import check_envelopes
+from support.consensus.conversation import Conversation
+
+OLD, NEW = CLUSTER_VERSION, CLUSTER_VERSION + 1
+
+
+@pytest.fixture(autouse=True)
+def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(version, "TRIAL_MS", 3000)
+    monkeypatch.setattr(version, "OFFER_MS", 1500)
+
+
+def update(talk: Conversation, members: Iterable[int], supported: int) -> None:
+    for member in members:
+        talk.supported[member] = supported
+        talk.restart(member)
+        talk.wait(1000)
+
+
+def versions(talk: Conversation) -> set[int]:
+    return {replica.record.version for replica in talk.replicas}
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_the_version_rises_to_the_lowest_after_the_last_member_has_run_for_a_while(
+    protocol: Protocol,
+) -> None:
+    talk = Conversation(protocol=protocol)
+    update(talk, range(3), NEW + 1)
+    talk.wait(4000)
+    update(talk, [3], NEW)
+    assert versions(talk) == {OLD}
+    talk.wait(4000)
+    assert versions(talk) == {NEW}
+    assert (talk.replicas[0].record.epoch, talk.replicas[0].record.protocol) == (1, protocol)
+
+
+def test_the_offer_of_a_member_that_was_rolled_back_expires() -> None:
+    talk = Conversation()
+    update(talk, range(3), NEW)
+    talk.wait(4000)
+    update(talk, [2], OLD)
+    update(talk, [3], NEW)
+    talk.wait(4000)
+    assert versions(talk) == {OLD}
+    assert not any(replica.status().halted for replica in talk.replicas)
+
+
+def test_a_learner_with_older_code_stops_and_says_why() -> None:
+    talk = Conversation()
+    update(talk, range(4), NEW)
+    talk.wait(4000)
+    talk.order([0, 1, 2, talk.join()])
+    talk.wait(1000)
+    assert f"the cluster version is {NEW}" in (talk.replicas[4].status().halted or "")
+
+
+def offered(talk: Conversation, number: int) -> VersionSwitch:
+    scope = scope_of(talk.genesis, talk.genesis)
+    offers = (VersionOffer(0, number, 100, member, bytes(64)) for member in range(4))
+    signed = (replace(o, sig=talk.signers[o.member].sign(o.signing_bytes(scope))) for o in offers)
+    return VersionSwitch("pbft", 100, tuple(signed))
+
+
+@pytest.mark.parametrize(
+    ("stamp_ms", "change", "fault"),
+    [
+        (100, lambda _, s: s, None),
+        (101, lambda _, s: s, "switch-stamp"),
+        (101, lambda _, s: replace(s, stamp_ms=101), "switch-version"),
+        (100, lambda _, s: replace(s, protocol="raft"), "switch-protocol"),
+        (100, lambda _, s: replace(s, offers=s.offers[:3]), "switch-version"),
+        (100, lambda _, s: replace(s, offers=s.offers[:1] * 4), "switch-version"),
+        (100, lambda talk, _: offered(talk, OLD), "switch-version"),
+        (
+            100,
+            lambda _, s: replace(s, offers=tuple(replace(o, version=99) for o in s.offers)),
+            "switch-version",
+        ),
+    ],
+)
+def test_a_leader_cannot_raise_the_version_alone(
+    stamp_ms: int, change: Callable[..., VersionSwitch], fault: str | None
+) -> None:
+    talk = Conversation()
+    batch = Batch(stamp_ms, (), change(talk, offered(talk, NEW)))
+    assert check_envelopes(talk.replicas[1]._core, batch) == fault
