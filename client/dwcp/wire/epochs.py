@@ -42,6 +42,7 @@ from dwcp.wire.members.switch import (
 )
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
+from dwcp.wire.sites import SitesOrder
 
 VOTES_MAX = 1024
 
@@ -266,6 +267,7 @@ EpochMessage = (
     | AdminSwitch
     | ClientsOrder
     | SettingsOrder
+    | SitesOrder
     | Seal
     | SlotProposal
     | SlotVote

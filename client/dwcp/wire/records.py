@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import zip_longest
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -35,8 +36,11 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 CLUSTER_ID_BYTES: Final = 16
 STATE_FORMAT: Final = 7
 """Tells apart the clusters that were created before there was a cluster version."""
-CLUSTER_VERSION: Final = 1
+CLUSTER_VERSION: Final = 2
 """The highest cluster version that this code supports (docs/design/versions.md)."""
+NO_ADMIN: Final = digest("no-admin")
+"""The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
+_NOWHERE: Final = "127.0.0.1:0"
 OLDER_FORMAT: Final = (
     "an older version of DWCP created this cluster, and this version cannot read its data: run "
     "it with the older version, and copy its keys to a new cluster with `dwcp migrate`"
@@ -56,6 +60,17 @@ class Member(Struct, frozen=True, array_like=True):
     certificate: Hash
     peer: str
     client: str
+
+    @property
+    def is_vacant(self) -> bool:
+        """True for a place that a policy leaves empty."""
+        return self.peer == _NOWHERE and self.name.startswith("vacant-")
+
+
+def vacancy(number: int) -> Member:
+    """A vacant place: a member that is down, because nobody can have its key or its port."""
+    key = digest("vacant", bytes((number,)))
+    return Member(f"vacant-{number}", key, key, _NOWHERE, f"https://{_NOWHERE}")
 
 
 class ClientIdentity(Struct, frozen=True, array_like=True):
@@ -126,10 +141,10 @@ class AdminChange(Struct, frozen=True, array_like=True):
         return Scope(genesis, ZERO_HASH).signing_bytes("admin-change", payload)
 
     def is_signed(self, genesis: bytes, previous_key: bytes, verifier: Verifier) -> bool:
-        """True if both keys have signed."""
+        """True if both keys have signed, or the previous one has handed over to a policy."""
         signed = self.signing_bytes(genesis)
         # Without the proof, a mistyped key would lock everybody out forever.
-        is_held = verifier.verify(self.key, signed, self.proof)
+        is_held = self.key == NO_ADMIN or verifier.verify(self.key, signed, self.proof)
         return is_held and verifier.verify(previous_key, signed, self.sig)
 
 
@@ -142,7 +157,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
       cluster was created from a backup.
     - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.
-    - `barred` are members that were proven to have lied as leaders. They never lead in this epoch.
+    - `barred` are members that were proven to have lied as leaders, the other members of their
+      sites, and vacant places. They never lead in this epoch.
     - `forced` is the protocol that the admin fixed until further notice. After a failure, an epoch
       may still run the other protocol.
     - `configuration` is a digest of all changes of members, clients and the admin key since
@@ -363,7 +379,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return problem
     if record.leader >= n:
         return f"the genesis record's leader is member {record.leader} of {n}"
-    if not verifier.verify(record.admin, message, signed.admin_sig):
+    # Sites sign through their members, each of which accepts a genesis only from its own site.
+    if record.admin != NO_ADMIN and not verifier.verify(record.admin, message, signed.admin_sig):
         return "the admin's signature on the genesis record does not verify"
     if len(signed.member_sigs) != n:
         return f"the genesis has {len(signed.member_sigs)} signatures for {n} members"
@@ -386,4 +403,5 @@ def members_problem(n: int, trust: Trust) -> str | None:
 
 def is_complete(signed: SignedGenesis) -> bool:
     """True if every member has signed."""
-    return all(signed.member_sigs)
+    pairs = zip_longest(signed.record.members, signed.member_sigs)
+    return all(sig or (member is not None and member.is_vacant) for member, sig in pairs)

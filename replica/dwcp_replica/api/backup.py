@@ -33,7 +33,8 @@ from dwcp.wire.backup import (
 from dwcp.wire.chain import Entry
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import SignedGenesis
+from dwcp.wire.records import Identity, SignedGenesis
+from dwcp.wire.sites import owner_key
 from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.consensus.outline import Outline
@@ -61,7 +62,7 @@ class BackupHandler:
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        if (problem := _permit_problem(request, genesis, records)) is not None:
+        if problem := _permit_problem(request, genesis, records, self._host.identity()):
             return self._problems.json(403, "permit", problem)
         trust(request)
         after = request.query.get("after")
@@ -95,7 +96,7 @@ class BackupHandler:
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
             return self._problems.json(503, "not-running", "this replica is not running")
-        if (problem := _permit_problem(request, genesis, records)) is not None:
+        if problem := _permit_problem(request, genesis, records, self._host.identity()):
             return self._problems.json(403, "permit", problem)
         trust(request)
         try:
@@ -134,10 +135,13 @@ class BackupHandler:
 
 
 def _permit_problem(
-    request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
+    request: web.Request,
+    genesis: SignedGenesis,
+    records: Sequence[CertifiedRecord],
+    me: Identity | None,
 ) -> str | None:
-    """Why a request's permit is invalid; None if the current admin key has signed it."""
-    admin = (records[-1] if records else genesis).record.admin
+    """Why a request's permit is invalid; None if the admin or this member's site signed it."""
+    admin = owner_key((records[-1] if records else genesis).record, me.identity if me else b"")
     text = request.headers.get(PERMIT_HEADER, "")
     how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
     try:
@@ -148,7 +152,7 @@ def _permit_problem(
     # grant it. The genesis hash keeps a permit for another cluster from working here.
     signed = permit.signing_bytes(genesis.record.hash())
     if not Ed25519Verifier.check(admin, signed, permit.sig):
-        return f"the permit is not signed by this cluster's admin: {how}"
+        return f"the permit is not signed by this cluster's admin, or by this member's site: {how}"
     left_ms = permit.expires_ms - int(time.time() * 1000)
     # A permit can be replayed by anyone who has seen it, so it must expire soon.
     if not 0 < left_ms <= PERMIT_MS_MAX:

@@ -1,9 +1,10 @@
-"""GET /dwcp/v1/epochs: the chain of epoch records. POST /dwcp/v1/orders: the admin's orders.
+"""GET /dwcp/v1/epochs: the chain of epoch records. POST /dwcp/v1/orders: signed orders.
 
 POST /dwcp/v1/learners also accepts an order, but only lets its new members fetch data. POST
 /dwcp/v1/keys makes this member create the key that a later order names.
 
-Nothing here is secret. Records carry a certificate, and orders the admin's signature.
+Nothing here is secret. Records carry a certificate, and orders the signatures of the admin or of
+sites.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import Records
 from dwcp.wire.members.rekey import KeyRequest, NextKey
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
@@ -28,8 +30,8 @@ REQUEST_BYTES_MAX: Final = 4096
 RECORDS_MAX: Final = 64
 
 _decode_request: Callable[[bytes], KeyRequest] = decoder_of(KeyRequest)
-_decode_order: Callable[[bytes], AdminSwitch] = decoder_of(
-    AdminSwitch | ClientsOrder | SettingsOrder
+_decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = decoder_of(
+    AdminSwitch | ClientsOrder | SettingsOrder | SitesOrder
 )
 
 
@@ -53,7 +55,7 @@ class EpochsHandler:
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def post(self, request: web.Request) -> web.Response:
-        """Accept an order that the admin signed. Answers 202, or 409 with the reason."""
+        """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
         return await self._accept_order(request, learn=False)
 
     async def learners(self, request: web.Request) -> web.Response:

@@ -18,6 +18,7 @@ from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis
 from dwcp.wire.signing import Verifier
+from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, StatusView
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
@@ -214,8 +215,8 @@ class Host(Protocol):
         """Store an invitation durably. Raises GenesisRefusedError."""
         ...
 
-    def order(self, order: AdminSwitch, *, learn: bool) -> tuple[str, str] | None:
-        """Accept an order of the admin, or return a reason code and a message.
+    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> tuple[str, str] | None:
+        """Accept an order of the admin or of sites, or return a reason code and a message.
 
         With `learn` its new members may fetch what they need, and nothing else happens.
         """

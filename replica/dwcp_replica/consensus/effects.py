@@ -36,6 +36,7 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.signing import Count, Hash
+from dwcp.wire.sites import SitesOrder
 
 EVERYONE = -1
 """The address of a message to all other members."""
@@ -531,12 +532,12 @@ class Learners(Struct, frozen=True):
 
 
 class Order(Struct, frozen=True):
-    """An order of the admin for the next epoch, not checked yet.
+    """An order of the admin or of sites for the next epoch, not checked yet.
 
-    With `learn`, it only allows its new members to fetch entries and state.
+    With `learn`, the admin's order only allows its new members to fetch entries and state.
     """
 
-    switch: AdminSwitch
+    switch: AdminSwitch | SitesOrder
     learn: bool = False
 
 

@@ -30,6 +30,7 @@ from dwcp.wire.members.state import StableCheckpoint
 from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
 from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, Member, version_problem
 from dwcp.wire.signing import Signer, Verifier
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw
@@ -200,6 +201,11 @@ class Replica:
         return tuple(self._manager.directory.members)
 
     @property
+    def learners(self) -> list[Member]:
+        """The peers that sites have admitted as learners in this epoch."""
+        return self._manager.site_orders.learners
+
+    @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
         """The epoch records after genesis that are kept, each with its certificate."""
         return tuple(self._manager.past.chain.certified)
@@ -351,7 +357,9 @@ class Replica:
         match event:
             case Alarm():
                 epoch_switch.panic(core)
-            case Order(switch, learn):
+            case Order(SitesOrder() as order):
+                self._manager.on_sites_order(core, core.me, order)
+            case Order(AdminSwitch() as switch, learn):
                 if not learn:
                     epoch_switch.on_order(core, core.me, switch)
                 self._manager.order(core, switch)

@@ -34,6 +34,7 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
 from dwcp.wire.members.switch import VersionOffer
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
 from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
@@ -76,6 +77,7 @@ ACROSS_EPOCHS: Final[dict[type[Any], Callable[[EpochManager, Core, int, Any], No
     EpochReady: EpochManager.on_ready,
     FetchEpoch: EpochManager.on_fetch_epoch,
     FetchCheckpoint: EpochManager.on_fetch_checkpoint,
+    SitesOrder: EpochManager.on_sites_order,
     FetchState: EpochManager.on_fetch_state,
 }
 """Messages that belong to no particular epoch."""

@@ -100,4 +100,5 @@ class Roster:
     def dialed(self, inbound: Container[int]) -> list[int]:
         """The peers to dial. `inbound` are those that are connected to us."""
         candidates = (n for n in self.others() if n not in self._aliases)
-        return [n for n in candidates if n in inbound or not self.is_retired(n)]
+        filled = (n for n in candidates if not self.members[n].is_vacant)
+        return [n for n in filled if n in inbound or not self.is_retired(n)]

@@ -1,4 +1,4 @@
-"""Checks the admin's orders, and explains refusals."""
+"""Checks the orders of the admin and of sites, and explains refusals."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.wire.members.site_rules import order_problem
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Member, scope_of
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
 
@@ -33,6 +35,8 @@ _MESSAGES: Final = {
 def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal | None:
     """Why an order is refused, or None. `records` lead from the genesis to the current one."""
     genesis, record = records[0], records[-1]
+    if record.extension:
+        return "switch-signature", "this cluster has sites and no admin key: change its policy"
     # Checked here too, and not only in the engine: an accepted order at once lets its new members
     # connect.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
@@ -49,6 +53,14 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
         if (reused := _reused(records, member)) is not None:
             return "switch-name", reused
     return None
+
+
+def sites_order_fault(
+    records: Sequence[EpochRecord], order: SitesOrder, stamp_ms: int
+) -> Refusal | None:
+    """Like `order_fault`, at this agreed time."""
+    problem = order_problem(records[0].hash(), records[-1], order, stamp_ms, Ed25519Verifier())
+    return None if problem is None else ("switch-sites", problem)
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:

@@ -23,6 +23,7 @@ from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.rekey import KeyRequest, NextKey
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
+from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, Phase, StatusView
 from dwcp_replica.api.host import STOPPING, GenesisRefusedError
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -394,8 +395,8 @@ class ReplicaProcess:
         """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""
         return None if self.running is None else self.running.engine.backup()
 
-    def order(self, order: AdminSwitch, *, learn: bool) -> tuple[str, str] | None:
-        """Accept an order of the admin, or return a reason code and a message."""
+    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> tuple[str, str] | None:
+        """Accept an order of the admin or of sites, or return a reason code and a message."""
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         return self.running.order(order, learn=learn)

@@ -22,6 +22,7 @@ from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
+from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
@@ -73,7 +74,7 @@ from dwcp_replica.node.hooks import HookMaker, OutboundHook, ReplyHook
 from dwcp_replica.node.key_requests import key_refusal
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
-from dwcp_replica.node.orders import Refusal, order_fault
+from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
@@ -376,12 +377,16 @@ class RunningReplica:
         scope = scope_of(self.genesis, self.record)
         return sign_next_key(request, scope, self.signer, following)
 
-    def order(self, order: AdminSwitch, *, learn: bool) -> Refusal | None:
-        """Accept an order of the admin, or return a reason code and a message.
+    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> Refusal | None:
+        """Accept an order of the admin or of sites, or return a reason code and a message.
 
         With `learn` its new members may fetch from now on, and nothing else happens.
         """
-        if (refusal := order_fault(self.engine.chain.records, order)) is None:
+        if isinstance(order, SitesOrder):
+            refusal = sites_order_fault(self.engine.chain.records, order, self.engine.clock_ms)
+            if refusal is None:
+                self.engine.inbox.put(Order(order))
+        elif (refusal := order_fault(self.engine.chain.records, order)) is None:
             # A single member sends nothing, so `send` never passes the engine's new peers to the
             # mesh. The operator repeats an order until it takes effect, so they are passed on here.
             self.mesh.set_peers(self.engine.peers)
@@ -480,6 +485,8 @@ class RunningReplica:
         if self._outbound_hook is not None:
             messages = self._outbound_hook(messages)
         self.mesh.set_peers(self.engine.peers)
+        if learners := self.engine.learners:
+            self.mesh.announce(learners)
         self.mesh.dialer.send_all(
             [(None if out.to == EVERYONE else out.to, out.message) for out in messages]
         )

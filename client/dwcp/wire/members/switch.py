@@ -1,4 +1,4 @@
-"""Requests that end an epoch on purpose: by f+1 members, or by the admin.
+"""Requests that end an epoch on purpose: by members, by the admin, or by sites.
 
 A SWITCH is a log entry. If the recovered log contains several, only the first valid one counts
 (epochs.md, Switching).
@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.records import AdminChange, ClientIdentity, Member, Parameters, Protocol
 from dwcp.wire.signing import Count, Scope, Signature
+from dwcp.wire.sites import SitesOrder
 
 MEMBERS_MAX = 1024
 CLIENTS_MAX = 256
@@ -122,4 +123,10 @@ class VersionSwitch(TimedSwitch, frozen=True, array_like=True, tag="version-swit
     offers: Annotated[tuple[VersionOffer, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-Switch = RequestedSwitch | AdminSwitch | ClientsOrder | SettingsOrder | VersionSwitch
+class SitesSwitch(TimedSwitch, frozen=True, array_like=True, tag="sites-switch"):
+    """A change of the policy, or of one site's list."""
+
+    order: SitesOrder
+
+
+Switch = RequestedSwitch | AdminSwitch | ClientsOrder | SettingsOrder | VersionSwitch | SitesSwitch

@@ -25,10 +25,11 @@ from dwcp.wire.epochs import (
 )
 from dwcp.wire.members.peer import PeerMessage, Status
 from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint
-from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest
+from dwcp.wire.members.switch import AdminSwitch, SitesSwitch, Switch, SwitchRequest
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.budget import Budget, FutureMessages
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -40,7 +41,7 @@ from dwcp_replica.consensus.effects import (
     Retired,
     TransferStarted,
 )
-from dwcp_replica.consensus.epochs import epoch_switch, succession, version
+from dwcp_replica.consensus.epochs import epoch_switch, site_orders, succession, version
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
 from dwcp_replica.consensus.epochs.directory import OUTSIDERS, Directory
 from dwcp_replica.consensus.epochs.mute import MuteState
@@ -81,6 +82,7 @@ class EpochManager:
         self.versions = version.VersionOffers(supported)
         self.past = PastEpochs.of(genesis, verifier)
         self.directory = Directory(genesis)
+        self.site_orders = site_orders.SiteOrders(self.directory)
         self.mute_state = mute_state
         self.refresh_cooldown = Cooldown()
         self.protocol_choice = ProtocolChoice(genesis)
@@ -132,6 +134,7 @@ class EpochManager:
         """Start a new epoch. `before` is the record of the epoch that this replica leaves."""
         self.past.prune(self.applied)
         self.directory.enter(core.record)
+        self.site_orders.enter(core)
         self.protocol_choice.enter(core, before)
         # READYs are counted by member number, which means somebody else in the new record.
         self.ready.clear()
@@ -465,6 +468,10 @@ class EpochManager:
         if order in core.ending.orders or switch_fault(core.membership, order) is None:
             self.directory.know(order.members)
 
+    def on_sites_order(self, core: Core, sender: int, message: SitesOrder) -> None:
+        """Keep an order of sites. It belongs to no epoch."""
+        self.site_orders.on_order(core, sender, message)
+
     def look_for_switch(self, core: Core) -> None:
         """Find the SWITCH that a leader should propose now, and note since when it is possible.
 
@@ -472,6 +479,11 @@ class EpochManager:
         """
         switch = self._wanted(core) if not core.log.switches else None
         is_due = switch is not None
+        if self.site_orders.orders and not core.log.switches:
+            possible = self.site_orders.possible(core)
+            if orders := [order for order, members in possible if self._caught_up(core, members)]:
+                switch = SitesSwitch(core.record.protocol, core.stamp_ms, orders[0])
+                is_due = is_due or any(site_orders.is_valid_for_all(core, one) for one in orders)
         # A leader is not blamed for the version: a liar could hide its offer from the leader alone.
         if switch is None and core.ending.offers and not core.log.switches:
             switch = version.offered(core)
@@ -487,15 +499,15 @@ class EpochManager:
             # The new epoch commits nothing until a quorum of its members has the state. Switching
             # earlier would stop the service for as long as they copy it (Ongaro 2014,
             # section 4.2.1).
-            if self._caught_up(core, order):
+            if self._caught_up(core, order.members):
                 return order
         return epoch_switch.requested(core)
 
-    def _caught_up(self, core: Core, order: AdminSwitch) -> bool:
+    def _caught_up(self, core: Core, members: tuple[Member, ...]) -> bool:
         """True if a quorum of the new members has almost all final entries."""
         enough = core.certificates.final - core.checkpoints.window
         count = 0
-        for member in order.members:
+        for member in members:
             place = self.directory.number_of(member.identity)
             position = None if place is None else self.directory.position_of(place)
             if position is None or place is None:
@@ -511,7 +523,7 @@ class EpochManager:
             count += position == core.me or (
                 is_here and status is not None and status.final >= enough
             )
-        return count >= quorum(len(order.members), core.record.trust)
+        return count >= quorum(len(members), core.record.trust)
 
     # --- time ----------------------------------------------------------------------------------
 
@@ -546,6 +558,7 @@ class EpochManager:
             return
         self.protocol_choice.on_tick(core)
         self.versions.on_tick(core)
+        self.site_orders.on_tick(core)
         for order in core.ending.orders:
             core.out.broadcast(order)
         mine = core.ending.requests.get(core.me)

@@ -13,9 +13,18 @@ import msgspec
 
 from dwcp.wire.epoch_chain import successor
 from dwcp.wire.epochs import Panics, Seal, seals_digest
+from dwcp.wire.members import site_rules
 from dwcp.wire.members.peer import Equivocation, Fork, Header
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder, Switch, VersionSwitch
+from dwcp.wire.members.switch import (
+    AdminSwitch,
+    ClientsOrder,
+    SettingsOrder,
+    SitesSwitch,
+    Switch,
+    VersionSwitch,
+)
 from dwcp.wire.records import AdminChange, EpochRecord, Member, Protocol
+from dwcp.wire.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
 from dwcp_replica.consensus.log.recover_rule import Statement
@@ -45,7 +54,32 @@ def next_record(
     # 4).
     if proven or any(isinstance(seal.trigger, Panics) for seal in seals):
         protocol = FALLBACK
-    # Only the admin changes the members. Requests of members can choose nothing but the protocol.
+    changed = changed_by(record, switch)
+    barred = barred_in(changed, record, proven)
+    epoch, tip = record.epoch + 1, start.tip
+    return msgspec.structs.replace(
+        changed,
+        protocol=protocol,
+        start_index=tip.index,
+        start_hash=tip.hash,
+        start_term=tip.term,
+        # The first leader follows from the epoch's number, so the proposer of the record cannot
+        # choose it.
+        leader=first_leader(epoch, len(changed.members), barred),
+        seals=seals_digest(seals),
+        barred=barred,
+    )
+
+
+def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
+    """The next record, as far as a valid SWITCH decides it."""
+    if isinstance(switch, VersionSwitch):
+        return successor(record, version=min(offer.version for offer in switch.offers))
+    if isinstance(switch, SitesSwitch):
+        sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
+        change = switch.order.admin_change or record.admin_change
+        return successor(record, admin_change=change, **sites.record_fields(record.parameters))
+    # Requests of members can choose nothing but the protocol.
     members = switch.members if isinstance(switch, AdminSwitch) else record.members
     clients, parameters = record.clients, record.parameters
     if isinstance(switch, SettingsOrder):
@@ -55,28 +89,15 @@ def next_record(
         parameters = msgspec.structs.replace(
             parameters, request_timeout_ms=timeout_ms or parameters.request_timeout_ms
         )
-    forced, change = forced_by(record, switch), admin_change_by(record, switch)
-    barred = barred_among(record, proven, members)
-    offered = [o.version for o in switch.offers] if isinstance(switch, VersionSwitch) else []
-    epoch, tip = record.epoch + 1, start.tip
+    change = admin_change_by(record, switch)
     return successor(
         record,
-        protocol=protocol,
         members=members,
         clients=clients,
         parameters=parameters,
-        start_index=tip.index,
-        start_hash=tip.hash,
-        start_term=tip.term,
-        # The first leader follows from the epoch's number, so the proposer of the record cannot
-        # choose it.
-        leader=first_leader(epoch, len(members), barred),
-        seals=seals_digest(seals),
-        barred=barred,
-        forced=forced,
+        forced=forced_by(record, switch),
         admin=record.admin if change is None else change.key,
         admin_change=change,
-        version=min(offered, default=record.version),
     )
 
 
@@ -96,6 +117,21 @@ def forced_by(record: EpochRecord, switch: Switch | None) -> Protocol | None:
 def first_leader(epoch: int, n: int, barred: tuple[int, ...]) -> int:
     """The member with the number `epoch` mod n, or the next one that is not barred."""
     return next(m for k in range(n) if (m := (epoch + k) % n) not in barred)
+
+
+def barred_in(
+    following: EpochRecord, record: EpochRecord, proven: Sequence[int]
+) -> tuple[int, ...]:
+    """The members of the record after `record` that must not lead."""
+    members, before, sites = following.members, sites_of(record), sites_of(following)
+    barred = set(barred_among(record, proven, members))
+    # A ban stays with the site until the next policy, or the site could lift it with a new member.
+    if before is not None and sites is not None and before.policy == sites.policy:
+        owners, next_owners = dict(before.owners()), dict(sites.owners())
+        lying = {owners.get(record.members[m].identity) for m in (*record.barred, *proven)}
+        barred |= {i for i, m in enumerate(members) if next_owners.get(m.identity) in lying}
+    barred |= {i for i, member in enumerate(members) if member.is_vacant}
+    return tuple(sorted(barred)) if len(barred) < len(members) else ()
 
 
 def barred_among(

@@ -13,17 +13,19 @@ import msgspec
 
 from dwcp.wire.envelope import batch_digest, decode_batch
 from dwcp.wire.epochs import Panics, SwitchProof, Trigger
+from dwcp.wire.members import site_rules
 from dwcp.wire.members.switch import (
     AdminSwitch,
     ClientsOrder,
     RequestedSwitch,
     SettingsOrder,
+    SitesSwitch,
     Switch,
     VersionOffer,
     VersionSwitch,
 )
 from dwcp.wire.quorum import faults
-from dwcp.wire.records import EpochRecord, Member, Trust, members_problem
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, members_problem
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 
@@ -55,6 +57,12 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
     # Nobody has signed the protocol of the other kinds, so the leader must not choose it.
     if switch.protocol != membership.record.protocol:
         return "switch-protocol"
+    if isinstance(switch, SitesSwitch):
+        order, genesis = switch.order, membership.scope.genesis
+        is_wrong = order.is_learning or site_rules.order_problem(
+            genesis, membership.record, order, switch.stamp_ms, membership.verifier
+        )
+        return "switch-sites" if is_wrong else None
     is_valid_switch = has_all_offers(membership.record, switch) and all(
         is_valid_offer(membership, offer) for offer in switch.offers
     )
@@ -64,7 +72,7 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
 def has_all_offers(record: EpochRecord, switch: VersionSwitch) -> bool:
     """True if there is an offer of each member, and none has expired."""
     # A quorum is not enough. The other members would have to stop, and use up the f faults.
-    members = list(range(len(record.members)))
+    members = [number for number, member in enumerate(record.members) if not member.is_vacant]
     is_current = all(offer.expires_ms >= switch.stamp_ms for offer in switch.offers)
     return is_current and [offer.member for offer in switch.offers] == members
 
@@ -105,7 +113,7 @@ def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None
     used = {record.admin, *(m.identity for m in order.members), *(c.key for c in clients)}
     is_valid_change = (
         change.epoch == record.epoch + 1
-        and change.key not in used
+        and change.key not in (NO_ADMIN, *used)
         and change.is_signed(membership.scope.genesis, record.admin, membership.verifier)
     )
     return None if is_valid_change else "switch-admin"

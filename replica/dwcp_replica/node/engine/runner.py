@@ -206,6 +206,11 @@ class Engine:
         return self._core.record
 
     @property
+    def learners(self) -> list[Member]:
+        """See Replica."""
+        return self._core.learners
+
+    @property
     def clock_ms(self) -> int:
         """This replica's reading of the cluster's clock."""
         return self._core.clock_ms

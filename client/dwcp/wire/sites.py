@@ -1,0 +1,293 @@
+"""A cluster of several sites: its policy, and what each site signs (docs/design/sites.md).
+
+The policy replaces the admin key. Sites with a quorum of the members change it together, and each
+site lists its own members and clients. Epoch records keep all this in their extension.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from typing import Annotated, Any, Final, Self
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.records import (
+    CLUSTER_ID_BYTES,
+    NO_ADMIN,
+    AdminChange,
+    ClientIdentity,
+    EpochRecord,
+    Identity,
+    Member,
+    Mode,
+    ModePolicy,
+    Name,
+    Parameters,
+    start_hash,
+    vacancy,
+)
+from dwcp.wire.signing import (
+    ZERO_HASH,
+    Count,
+    Hash,
+    PublicKey,
+    Scope,
+    Signature,
+    Signer,
+    Verifier,
+    digest,
+    unscoped,
+)
+
+SITES_VERSION: Final = 2
+"""The first cluster version with policies."""
+SITES_MAX: Final = 13
+"""Also the limit for the members of all sites together."""
+SITE_CLIENTS_MAX: Final = 16
+PREFIXES_MAX: Final = 32
+VALID_MS: Final = 600_000
+"""For how long a site signs an approval or a list."""
+NAMESPACE: Final = "sites"
+"""The namespace in a genesis that sites create together. Each may really use another."""
+SHARED_BYTES: Final = 16 * 1024**2
+"""The store's room for sessions, leases and settings."""
+
+
+class Site(Struct, frozen=True, omit_defaults=True):
+    """A site's line in the policy. `address` is the "host:port" at which others first find it."""
+
+    name: Name
+    key: PublicKey
+    address: str
+    members: Annotated[int, Meta(ge=1, le=SITES_MAX)] = 1
+
+
+class Prefix(Struct, frozen=True, omit_defaults=True):
+    """The keys with a prefix: how large they may be together, and which sites may write them."""
+
+    prefix: str
+    quota_bytes: Count
+    write: Annotated[tuple[Name, ...], Meta(max_length=SITES_MAX)] = ()
+
+
+class Policy(Struct, frozen=True, omit_defaults=True):
+    """What the sites agree on. Defaults are not encoded, so they must never change.
+
+    - `vacant`: the places without a member. Each counts as a member that is down.
+    - `mode`: None lets the members choose.
+    - `founder`: the site that has the cluster already, if it grows out of a single operator's.
+    - `origin`: the hash of the Origin, if the sites found the cluster from a backup.
+    """
+
+    version: Annotated[int, Meta(ge=1, le=2**31)]
+    sites: Annotated[tuple[Site, ...], Meta(min_length=1, max_length=SITES_MAX)]
+    prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
+    vacant: Annotated[int, Meta(ge=0, le=SITES_MAX)] = 0
+    allow_dominant_site: bool = False
+    mode: Mode | None = None
+    request_timeout_ms: Annotated[int, Meta(ge=100, le=60_000)] = 2000
+    keep_ms: Count = 3_600_000
+    founder: Name | None = None
+    origin: Hash | None = None
+
+    def hash(self) -> bytes:
+        """The hash that identifies the policy: 32 bytes."""
+        return digest("policy", msgspec.msgpack.encode(self))
+
+    @property
+    def places(self) -> int:
+        """n: the members of all sites, and the vacant places."""
+        return self.vacant + sum(site.members for site in self.sites)
+
+    @property
+    def quota_bytes(self) -> int:
+        """The quota of the whole store: the prefixes, and as much again for their history."""
+        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + SHARED_BYTES
+
+    def site(self, name: str) -> Site | None:
+        """The site with this name, or None."""
+        return next((site for site in self.sites if site.name == name), None)
+
+    def parameters(self, present: Parameters) -> Parameters:
+        """The parameters under this policy. Those that it cannot set stay as they are."""
+        return msgspec.structs.replace(
+            present,
+            request_timeout_ms=self.request_timeout_ms,
+            modes=ModePolicy(detect=self.mode is None, first=self.mode or "Internet"),
+            quota_bytes=self.quota_bytes,
+            keep_ms=self.keep_ms,
+            keep_revisions=0,
+        )
+
+
+class SiteStatement(Struct, frozen=True, kw_only=True):
+    """Something that a site signs about the policy with the hash `policy`.
+
+    It names no epoch, or a site could cancel its own eviction by starting new ones. It counts until
+    the agreed time `expires_ms`.
+    """
+
+    site: Name
+    policy: Hash
+    expires_ms: Count
+    sig: Signature = bytes(64)
+
+    def signing_bytes(self, genesis: bytes) -> bytes:
+        """The bytes to sign. `genesis` is its hash, or zero while the sites found the cluster."""
+        unsigned = msgspec.msgpack.encode(msgspec.structs.replace(self, sig=bytes(64)))
+        return Scope(genesis, ZERO_HASH).signing_bytes("site-statement", unsigned)
+
+    def signed(self, genesis: bytes, signer: Signer) -> Self:
+        """A copy with the signature of this key."""
+        return msgspec.structs.replace(self, sig=signer.sign(self.signing_bytes(genesis)))
+
+    def is_signed(self, genesis: bytes, key: bytes, verifier: Verifier) -> bool:
+        """True if this key has signed it."""
+        return verifier.verify(key, self.signing_bytes(genesis), self.sig)
+
+
+class Approval(SiteStatement, frozen=True, kw_only=True, tag="approval"):
+    """A site wants `policy` to replace the one with the hash `current`, which is zero at first."""
+
+    current: Hash
+
+
+class SiteMember(Struct, frozen=True, array_like=True):
+    """A member, and the `proof` of its Identity. That covers its name, and so its site."""
+
+    member: Member
+    proof: Signature
+
+    def claim(self) -> bytes:
+        """The bytes that `proof` covers."""
+        one = self.member
+        return Identity(one.name, one.identity, one.certificate, self.proof, ZERO_HASH).claim()
+
+
+class SiteClient(Struct, frozen=True, array_like=True):
+    """A client, its signature over `client_claim`, and the prefixes to which its site limits it."""
+
+    name: Name
+    key: PublicKey
+    proof: Signature
+    read: Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)] = ("",)
+    write: Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)] = ("",)
+
+
+class SiteList(SiteStatement, frozen=True, kw_only=True, tag="site-list"):
+    """A site's members and clients. With `is_learning`, its new members may only fetch data."""
+
+    members: Annotated[tuple[SiteMember, ...], Meta(max_length=SITES_MAX)]
+    clients: Annotated[tuple[SiteClient, ...], Meta(max_length=SITE_CLIENTS_MAX)]
+    is_learning: bool = False
+
+
+class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
+    """A complete change, which anybody may put together and send to the members.
+
+    - By one site: the current policy, no approvals, and the site's new list.
+    - Of the policy: the approvals, and in the policy's order a list of each site that is new, or
+      has another key or number of members.
+    - The first policy of an existing cluster: the admin key signs the founder's approval, and an
+      `admin_change` to NO_ADMIN.
+    """
+
+    policy: Policy
+    approvals: Annotated[tuple[Approval, ...], Meta(max_length=SITES_MAX)]
+    lists: Annotated[tuple[SiteList, ...], Meta(max_length=SITES_MAX)]
+    admin_change: AdminChange | None = None
+
+    @property
+    def expires_ms(self) -> int:
+        """The agreed time at which the first of its signatures expires."""
+        return min((one.expires_ms for one in (*self.approvals, *self.lists)), default=0)
+
+    @property
+    def is_learning(self) -> bool:
+        """True if it only admits learners."""
+        return any(one.is_learning for one in self.lists)
+
+
+class Sites(Struct, frozen=True, omit_defaults=True):
+    """The extension of an epoch record: the policy, who approved it, and each site's list.
+
+    `rested_ms` is the agreed time at which a site may make its full number of changes again.
+    """
+
+    policy: Policy
+    lists: tuple[SiteList, ...]
+    approvals: tuple[Approval, ...] = ()
+    rested_ms: dict[str, int] = {}
+
+    def list_of(self, site: str) -> SiteList | None:
+        """The list of the site with this name, or None."""
+        return next((one for one in self.lists if one.site == site), None)
+
+    def owners(self) -> Iterator[tuple[bytes, str]]:
+        """The key of each member and client, with the name of its site."""
+        for one in self.lists:
+            yield from ((listed.member.identity, one.site) for listed in one.members)
+            yield from ((client.key, one.site) for client in one.clients)
+
+    def members(self) -> tuple[Member, ...]:
+        """The members of an epoch record, with the vacant places last."""
+        listed = (listed.member for one in self.lists for listed in one.members)
+        return (*listed, *map(vacancy, range(self.policy.vacant)))
+
+    def record_fields(self, parameters: Parameters) -> dict[str, Any]:
+        """The fields of an epoch record that follow from the sites."""
+        clients = ((client, one.site) for one in self.lists for client in one.clients)
+        return {
+            "members": self.members(),
+            "clients": tuple(ClientIdentity(f"{c.name}.{site}", c.key) for c, site in clients),
+            "admin": NO_ADMIN,
+            "parameters": self.policy.parameters(parameters),
+            "forced": None,
+            "extension": msgspec.msgpack.encode(self),
+        }
+
+
+_decode: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites))
+
+
+def sites_of(record: EpochRecord) -> Sites | None:
+    """The sites of a verified record, or None if the cluster has a single operator."""
+    return _decode(record.extension) if record.extension else None
+
+
+def owner_key(record: EpochRecord, member: bytes) -> bytes:
+    """The key that manages the member with this identity: its site's, or the admin key."""
+    sites = sites_of(record)
+    site = sites and sites.policy.site(dict(sites.owners()).get(member, ""))
+    return site.key if site else record.admin
+
+
+def client_claim(site: str, name: str) -> bytes:
+    """What a client signs, so that no other site can list its key."""
+    return unscoped("site-client", f"{name}.{site}".encode())
+
+
+def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> EpochRecord:
+    """The genesis that follows from a checked policy, and the sites' lists in its order.
+
+    It has the oldest possible cluster version, so that sites with different code agree on it.
+    """
+    fields = Sites(policy, tuple(lists)).record_fields(Parameters())
+    cluster_id = digest("sites", fields["extension"])[:CLUSTER_ID_BYTES]
+    return EpochRecord(
+        cluster_id=cluster_id,
+        cluster=cluster,
+        namespace=NAMESPACE,
+        epoch=0,
+        protocol="pbft" if policy.mode in (None, "Internet") else "raft",
+        trust="Byzantine",
+        start_index=0,
+        start_hash=start_hash(cluster_id),
+        leader=0,
+        previous=policy.origin or ZERO_HASH,
+        version=SITES_VERSION,
+        **fields,
+    )

@@ -1,0 +1,165 @@
+"""What sites can change, alone and together. The hostile site is perth, with replica 3."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.members.site_rules import CHANGE_EVERY_MS, is_address, order_problem, policy_problem
+from dwcp.wire.members.switch import SitesSwitch
+from dwcp.wire.records import Protocol
+from dwcp.wire.sites import Prefix, SitesOrder
+from dwcp_replica.consensus.epochs.records import barred_in, changed_by
+from dwcp_replica.consensus.rules.triggers import switch_fault
+from support.consensus.sites import HONEST, SITES, SitesConversation
+
+
+@pytest.fixture
+def talk() -> SitesConversation:
+    return SitesConversation().grow()
+
+
+def names(talk: SitesConversation) -> list[str]:
+    return [member.name for member in talk.record.members]
+
+
+def churn(talk: SitesConversation, number: int) -> SitesOrder:
+    clients = (talk.site_client("perth", f"c{number}"),)
+    return talk.own("perth", 3, clients=clients, expires_ms=talk.expires_ms + number)
+
+
+def test_after_the_first_policy_the_admin_key_can_do_nothing(talk: SitesConversation) -> None:
+    talk.order([0, 1, 2, talk.join()])
+    talk.send(talk.handover(talk.admin))
+    assert talk.record.epoch == 1
+    assert [client.name for client in talk.record.clients] == [f"app.{site}" for site in SITES]
+    assert RecordChain(talk.genesis, talk.verifier).extend(talk.replicas[0].certified) is None
+
+
+def test_the_first_policy_needs_the_admin_key_and_the_cluster_version() -> None:
+    talk = SitesConversation()
+    order, forged = talk.handover(talk.admin), talk.handover(talk.key("perth"))
+    assert "admin key" in talk.problem(replace(order, approvals=forged.approvals))
+    assert "admin key" in talk.problem(replace(order, admin_change=forged.admin_change))
+    assert "admin key" in talk.problem(replace(order, policy=talk.policy(2)))
+    old = replace(talk.record, version=1)
+    assert "version 2" in str(order_problem(talk.genesis.hash(), old, order, 0, talk.verifier))
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_a_site_is_evicted_and_another_takes_the_vacant_place(protocol: Protocol) -> None:
+    talk = SitesConversation(protocol=protocol).grow()
+    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)))
+    assert (names(talk)[3], talk.record.barred) == ("vacant-0", (3,))
+    talk.submit(0, "k", "kept")
+    policy = talk.policy(3, (*HONEST, "lima"))
+    talk.send(talk.approved(policy, talk.listed(policy, "lima", talk.join())), 3000)
+    assert (names(talk)[3], talk.record.barred) == ("talk-lima-4", ())
+    assert talk.values(4) == [b"kept"]
+
+
+def test_a_flood_and_a_new_epoch_do_not_cancel_an_eviction(talk: SitesConversation) -> None:
+    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)), 0)
+    for number in range(20):
+        talk.send(churn(talk, number), 0)
+    talk.alarm(1)
+    talk.alarm(3)
+    talk.deliver()
+    assert (talk.record.epoch, talk.current.version) == (2, 1)
+    talk.wait(1000)
+    assert (talk.record.epoch, talk.current.version) == (3, 2)
+
+
+def test_a_site_makes_ten_changes_and_then_one_an_hour(talk: SitesConversation) -> None:
+    for number in range(12):
+        talk.send(churn(talk, number))
+    assert talk.record.epoch == 11
+    order = churn(talk, 2 * CHANGE_EVERY_MS)
+    assert "too many changes" in talk.problem(order, CHANGE_EVERY_MS - 60_000)
+    assert not talk.problem(order, CHANGE_EVERY_MS)
+    assert not talk.problem(talk.own("ohio", 1, clients=()))
+
+
+def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation) -> None:
+    for site in ("perth",) * 4 + ("ohio",):
+        talk.send(order := talk.own(site, talk.join(), is_learning=True), 100)
+    learners = [peer.name for peer in talk.replicas[0].peers[4:]]
+    assert (talk.record.epoch, learners) == (1, ["talk-perth-4", "talk-perth-5", "talk-ohio-8"])
+    assert switch_fault(talk.replicas[0]._core.membership, SitesSwitch("pbft", 0, order))
+
+
+def test_a_ban_stays_when_the_site_replaces_its_member(talk: SitesConversation) -> None:
+    replaced = changed_by(talk.record, SitesSwitch("pbft", 0, talk.own("perth", talk.join())))
+    assert barred_in(replaced, talk.record, [3]) == (3,)
+
+
+def test_a_thief_cannot_block_the_replacement_of_a_site_key(talk: SitesConversation) -> None:
+    *others, perth = talk.current.sites
+    policy = talk.policy(2, sites=(*others, replace(perth, key=talk.key("new").public_key)))
+    order = talk.approved(policy, talk.listed(policy, "perth", talk.join(), by="new"))
+    talk.send(talk.own("perth", talk.join()))
+    talk.send(order, 2000)
+    assert (talk.record.epoch, names(talk)[3]) == (3, "talk-perth-4")
+    assert "not signed" in talk.problem(talk.own("perth", talk.join()))
+
+
+def with_member(talk: SitesConversation, site: str = "perth", **fields: object) -> SitesOrder:
+    return talk.own("perth", 3, members=(talk.site_member(site, talk.join(), **fields),))
+
+
+ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
+    ("1 more members", lambda t: t.approved(t.policy(2), sites=["perth", "ohio", "perth"])),
+    ("not signed", lambda t: t.approved(t.policy(2), by="perth")),
+    ("version above 1", lambda t: t.approved(t.policy(1, keep_ms=5))),
+    ("another change", lambda t: t.approved(t.policy(2), current=bytes(32))),
+    ("another change", lambda t: replace(t.approved(t.policy(2)), policy=t.policy(3))),
+    ("expired", lambda t: t.approved(t.policy(2), expires_ms=1)),
+    ("sites: lima", lambda t: t.approved(t.policy(2, (*HONEST, "lima")))),
+    ("sites: none", lambda t: t.approved(t.policy(2), t.listed(t.policy(2), "perth", t.join()))),
+    ("3 places", lambda t: t.approved(t.policy(2, HONEST))),
+    ("no quorum", lambda t: t.approved(t.policy(2, HONEST[:2], vacant=2))),
+    ("overlap", lambda t: t.approved(t.policy(2, prefixes=(Prefix("a", 1), Prefix("ab", 1))))),
+    ("own list", lambda t: SitesOrder(t.current, (), ())),
+    ("own list", lambda t: SitesOrder(t.policy(2), (), (t.listed(t.policy(2), "perth", 3),))),
+    ("not signed", lambda t: t.own("ohio", t.join(), by="perth")),
+    ("list already", lambda t: t.own("ohio", 1)),
+    ("list already", lambda t: t.own("ohio", 1, clients=(), expires_ms=500_000)),
+    ("lists 2", lambda t: t.own("perth", 3, members=(t.site_member("perth", 3),) * 2)),
+    ("must be named", lambda t: with_member(t, "ohio")),
+    ("number above 3", lambda t: with_member(t, name="talk-perth-3")),
+    ("addresses", lambda t: with_member(t, client="http://perth:2")),
+    ("too large", lambda t: with_member(t, peer="x" * 5000)),
+    ("signed its name", lambda t: with_member(t, identity=t.key("next").public_key)),
+    ("signed its name", lambda t: t.own("perth", 3, clients=(t.site_client("ohio", "next"),))),
+    (
+        "share a key",
+        lambda t: t.own("perth", 3, clients=(t.site_client("perth", "c", t.signers[3]),)),
+    ),
+]
+
+
+@pytest.mark.parametrize(("words", "attack"), ATTACKS)
+def test_an_invalid_order_is_refused_and_admits_no_learner(
+    talk: SitesConversation, words: str, attack: Callable[[SitesConversation], SitesOrder]
+) -> None:
+    order, core = attack(talk), talk.replicas[0]._core
+    assert words in talk.problem(order)
+    assert switch_fault(core.membership, SitesSwitch("pbft", core.stamp_ms, order))
+    talk.send(order)
+    assert (talk.record.epoch, len(talk.replicas[0].peers)) == (1, 4)
+
+
+def test_a_dominant_site_must_be_allowed(talk: SitesConversation) -> None:
+    paris, ohio, tokyo, _ = talk.current.sites
+    policy = talk.policy(2, sites=(replace(paris, members=2), ohio, tokyo))
+    assert "paris has 2 of 4 members" in str(policy_problem(policy))
+    assert policy_problem(replace(policy, allow_dominant_site=True)) is None
+
+
+def test_only_plain_addresses_are_valid() -> None:
+    assert all(map(is_address, ["a.example:1", "10.0.0.1:65535", "[::1]:7000"]))
+    wrong = ["a", ":1", "a:0", "a:65536", "a:1\n", "a..b:1", "1.2.3:1", "u@a:1", "a/b:1", "[:]:1"]
+    assert not any(map(is_address, [*wrong, "xn--a:1", "a" * 64 + ":1", "é:1"]))
